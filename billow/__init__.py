@@ -17,27 +17,12 @@ if TYPE_CHECKING:
     from billow._dataset import dataset
     from learners.context import LossContext
     from learners.inference.loading import load as load_model
+    from learners.inference.surrogate import Surrogate
     from learners.protocols import Model, Optimizer
-    from learners.surrogate import Surrogate
-    from workflow.abilities.network_traits import NetworkTraits
-    from workflow.cli.python_calls import check, evaluate, export, resume, run
+    from workflow.commands.cli.python_calls import check, evaluate, export, resume, run
     from workflow.config.loader import Config, load_config
-    from workflow.diagnosis.diagnoser import diagnose
-    from workflow.errors import (
-        BillowError,
-        CheckpointError,
-        ClusterLost,
-        ConfigError,
-        DataError,
-        MachineLimit,
-        QuorumError,
-        RunFailed,
-        StreamBroken,
-        StreamError,
-        StreamTimeout,
-    )
-    from workflow.monitor.run_data import load_run
-    from workflow.plugin_protocols import (
+    from workflow.data.abilities.network_traits import NetworkTraits
+    from workflow.data.protocols import (
         Assignment,
         Attack,
         Compression,
@@ -46,8 +31,7 @@ if TYPE_CHECKING:
         Rule,
         Transform,
     )
-    from workflow.streams.writers.arrays import Writer
-    from workflow.types import (
+    from workflow.data.types import (
         Batch,
         Box,
         Dropped,
@@ -62,44 +46,60 @@ if TYPE_CHECKING:
         Unit,
         Update,
     )
+    from workflow.errors import (
+        BillowError,
+        CheckpointError,
+        ClusterLost,
+        ConfigError,
+        DataError,
+        MachineLimit,
+        QuorumError,
+        RunFailed,
+        StreamBroken,
+        StreamError,
+        StreamTimeout,
+    )
+    from workflow.monitor.diagnosis.diagnoser import diagnose
+    from workflow.monitor.run_data import load_run
+    from workflow.streams.writers.arrays import Writer
 
 _EXPORTS = {
-    "run": "workflow.cli.python_calls:run",
-    "resume": "workflow.cli.python_calls:resume",
-    "check": "workflow.cli.python_calls:check",
-    "evaluate": "workflow.cli.python_calls:evaluate",
-    "export": "workflow.cli.python_calls:export",
+    "run": "workflow.commands.cli.python_calls:run",
+    "resume": "workflow.commands.cli.python_calls:resume",
+    "check": "workflow.commands.cli.python_calls:check",
+    "evaluate": "workflow.commands.cli.python_calls:evaluate",
+    "export": "workflow.commands.cli.python_calls:export",
     "dataset": "billow._dataset:dataset",
     "Config": "workflow.config.loader:Config",
     "load_config": "workflow.config.loader:load_config",
-    "diagnose": "workflow.diagnosis.diagnoser:diagnose",
+    "diagnose": "workflow.monitor.diagnosis.diagnoser:diagnose",
     "load_run": "workflow.monitor.run_data:load_run",
     "Writer": "workflow.streams.writers.arrays:Writer",
-    "Member": "workflow.types:Member",
-    "Batch": "workflow.types:Batch",
-    "Box": "workflow.types:Box",
-    "Dropped": "workflow.types:Dropped",
-    "Frame": "workflow.types:Frame",
-    "Gradient": "workflow.types:Gradient",
-    "Grid": "workflow.types:Grid",
-    "Hosting": "workflow.types:Hosting",
-    "Key": "workflow.types:Key",
-    "Sample": "workflow.types:Sample",
-    "Series": "workflow.types:Series",
-    "Unit": "workflow.types:Unit",
-    "Update": "workflow.types:Update",
-    "Assignment": "workflow.plugin_protocols:Assignment",
-    "Attack": "workflow.plugin_protocols:Attack",
-    "Compression": "workflow.plugin_protocols:Compression",
-    "Normaliser": "workflow.plugin_protocols:Normaliser",
-    "Producer": "workflow.plugin_protocols:Producer",
-    "Rule": "workflow.plugin_protocols:Rule",
-    "Transform": "workflow.plugin_protocols:Transform",
+    "Member": "workflow.data.types:Member",
+    "Batch": "workflow.data.types:Batch",
+    "Box": "workflow.data.types:Box",
+    "Dropped": "workflow.data.types:Dropped",
+    "Frame": "workflow.data.types:Frame",
+    "Gradient": "workflow.data.types:Gradient",
+    "Grid": "workflow.data.types:Grid",
+    "Hosting": "workflow.data.types:Hosting",
+    "Key": "workflow.data.types:Key",
+    "Sample": "workflow.data.types:Sample",
+    "Series": "workflow.data.types:Series",
+    "Unit": "workflow.data.types:Unit",
+    "Update": "workflow.data.types:Update",
+    "Assignment": "workflow.data.protocols:Assignment",
+    "Attack": "workflow.data.protocols:Attack",
+    "Compression": "workflow.data.protocols:Compression",
+    "Normaliser": "workflow.data.protocols:Normaliser",
+    "Producer": "workflow.data.protocols:Producer",
+    "Rule": "workflow.data.protocols:Rule",
+    "Transform": "workflow.data.protocols:Transform",
     "LossContext": "learners.context:LossContext",
-    "NetworkTraits": "workflow.abilities.network_traits:NetworkTraits",
+    "NetworkTraits": "workflow.data.abilities.network_traits:NetworkTraits",
     "Model": "learners.protocols:Model",
     "Optimizer": "learners.protocols:Optimizer",
-    "Surrogate": "learners.surrogate:Surrogate",
+    "Surrogate": "learners.inference.surrogate:Surrogate",
     "BillowError": "workflow.errors:BillowError",
     "CheckpointError": "workflow.errors:CheckpointError",
     "ClusterLost": "workflow.errors:ClusterLost",
@@ -167,13 +167,13 @@ __all__ = [
 
 def __getattr__(name: str) -> Any:
     if name == "__version__":
-        from workflow.utils.install import version
+        from workflow.system.install import version
 
         return version()
     if name not in _EXPORTS:
         raise AttributeError(f"module 'billow' has no attribute '{name}'")
     check_conflicts()
-    from workflow.guest import as_guest
+    from workflow.system.guest import as_guest
 
     with as_guest():  # libraries change their process when they are imported
         value = globals()[name] = resolve_name(_EXPORTS[name])

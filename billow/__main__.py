@@ -16,7 +16,7 @@ def main() -> int:
     except ImportError as e:
         sys.stderr.write(f"billow: {e}\n")
         return 2
-    from workflow.cli.app import main as command_line
+    from workflow.commands.cli.app import main as command_line
 
     code = command_line()
     gc.freeze()  # or Python collects PyTorch's objects several times while it exits

@@ -5,10 +5,10 @@ from __future__ import annotations
 import socket
 
 from learners.dataset import StreamDataset, on_all_ranks, rank_and_size
-from workflow.dataset.launch import dataset_config, start_server
+from workflow.driver.dataset.launch import dataset_config, start_server
 from workflow.driver.launch import ConfigLike, PathLike
 from workflow.errors import ConfigError
-from workflow.guest import as_guest
+from workflow.system.guest import as_guest
 
 
 @as_guest()

@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
+from workflow.data.protocols import Attack
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Attack
-from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,9 +20,9 @@ from torch.nn import functional
 from learners.components.decoders import Deconvolution, Template, perceptron
 from learners.components.distances import Chamfer, CloudDistance
 from learners.components.losses import kl_to_standard_normal
-from learners.score_units import convert, in_score_units
+from learners.components.score_units import convert, in_score_units
+from workflow.data.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 from workflow.scoring.score_units import Units
 
 SMALLEST_VARIANCE = 1e-8

@@ -13,9 +13,9 @@ from statistics import NormalDist
 
 import numpy as np
 
+from workflow.data.protocols import Attack, Collusion, Rule
+from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
-from workflow.plugin_protocols import Attack, Collusion, Rule
-from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)

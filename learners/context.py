@@ -12,10 +12,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from learners.components.score_units import as_tensor, convert
 from learners.data.inputs import VALID
-from learners.score_units import as_tensor, convert
-from workflow.abilities import context_arrays
-from workflow.abilities.context_arrays import (
+from workflow.data.abilities import context_arrays
+from workflow.data.abilities.context_arrays import (
     MEAN,
     PARAMETER,
     SPACING,
@@ -25,11 +25,11 @@ from workflow.abilities.context_arrays import (
     TIME_STEP,
     UNROLLED_STEP,
 )
+from workflow.data.plugins import Call, parameters_of, suggest_name
+from workflow.data.types import Array
+from workflow.data.windows.steps import INPUT
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import Call, parameters_of, suggest_name
 from workflow.scoring.score_units import Conversion, Units
-from workflow.types import Array
-from workflow.windows.steps import INPUT
 
 log = logging.getLogger(__name__)
 

@@ -1,4 +1,4 @@
-"""The PyTorch side of `billow.dataset`: a client of the batch server in `workflow.dataset`."""
+"""The PyTorch side of `billow.dataset`: a client of the batch server in `workflow.driver.dataset`."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from torch.utils.data import IterableDataset, default_collate, get_worker_info
 from torch.utils.data._utils.collate import default_collate_fn_map
 
 from learners.data.inputs import VALID
-from workflow.abilities.ragged import is_ragged
+from workflow.data.abilities.ragged import is_ragged
+from workflow.data.protocols import Normaliser
+from workflow.data.types import Array, Key
 from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
-from workflow.plugin_protocols import Normaliser
-from workflow.process.stop_listener import StopListener
-from workflow.types import Array, Key
-from workflow.utils.messages import Arrays, Channel
+from workflow.system.messages import Arrays, Channel
+from workflow.system.process.stop_listener import StopListener
 
 T = TypeVar("T")
 

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 
 from learners.components.coupling import CouplingNetwork
 from learners.components.decoders import perceptron
+from workflow.data.plugins import MAX_REPEATS, MAX_SIZE, at_most
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
 
 
 class FlowOutput(NamedTuple):

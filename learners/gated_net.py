@@ -8,7 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from learners.components.grids import CONVOLUTIONS, check_fields, periodic_flags
-from workflow.abilities.network_traits import NetworkTraits
+from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
 
 LEARNING_RATE = 0.03

@@ -7,7 +7,7 @@ import math
 import torch
 from torch import Tensor, nn
 
-from workflow.abilities.network_traits import NetworkTraits
+from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
 
 LAYERS = 2

@@ -38,15 +38,15 @@ from learners.state.buffers import Buffers
 from learners.state.layout import FlatLayout
 from learners.state.restrictions import refusal
 from learners.state.snapshots import WEIGHTS
-from workflow.abilities.model_abilities import supports
-from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import GradientShape
-from workflow.diagnosis import activity
+from workflow.data.abilities.model_abilities import supports
+from workflow.data.arrays.digests import digest_of
+from workflow.data.protocols import LAST_STEP as LAST_STEP
+from workflow.data.protocols import Attack
+from workflow.data.types import Array, Batch, Gradient, Update
 from workflow.errors import ConfigError, DataError
-from workflow.plugin_protocols import LAST_STEP as LAST_STEP
-from workflow.plugin_protocols import Attack
-from workflow.types import Array, Batch, Gradient, Update
-from workflow.utils.tracebacks import describe_error
+from workflow.monitor.diagnosis import activity
+from workflow.system.tracebacks import describe_error
 
 LARGE = 2**24  # values in a gradient, from which freeing memory is worth some time
 WRAPPERS = ("gradient", "vote", "basis", "apply")  # of `backward` and `step`

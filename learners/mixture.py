@@ -21,9 +21,9 @@ from torch.nn import functional
 
 from learners.autoencoder import normal_like, resolve_device
 from learners.components.decoders import perceptron
-from learners.score_units import in_score_units
+from learners.components.score_units import in_score_units
+from workflow.data.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
 
 RESOLUTION = 0.03  # smallest width of a component, in standard deviations of its cloud
 MIN_STD = 1e-7  # of a constant column, in normalised units

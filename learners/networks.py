@@ -25,13 +25,18 @@ from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.devices import check_reserved_gpu
 from learners.runtime.failures import explain_failure
 from learners.state.snapshots import remember_constants, with_weights
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import HISTORY, STEP, without_context
-from workflow.abilities.model_abilities import ModelAttributes, Predicts, supports, takes_context
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import HISTORY, STEP, without_context
+from workflow.data.abilities.model_abilities import (
+    ModelAttributes,
+    Predicts,
+    supports,
+    takes_context,
+)
+from workflow.data.types import Array
+from workflow.data.windows.steps import TARGET, count_steps
 from workflow.errors import ConfigError
 from workflow.streams.global_state import numpy_state
-from workflow.types import Array
-from workflow.windows.steps import TARGET, count_steps
 
 _IN_BLOCK = ContextVar("in_block", default=False)
 MAX_PARAMETERS = 2**31

@@ -25,8 +25,8 @@ from torch.nn import functional
 from learners.autoencoder import normal_like, resolve_device
 from learners.components.decoders import perceptron
 from learners.mixture import CloudMixture, Code, standardise, to_coordinates, to_moments
+from workflow.data.plugins import MAX_SIZE, at_most
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import MAX_SIZE, at_most
 
 CENTRAL, HALF_WIDTH = 0.8, 1.2816  # the calibrated interval, and its bound for N(0, 1)
 FAST = 4.0  # factor on the few weights that must keep up with all the others

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 
 from learners.data.regimes import RegimeIndex
-from workflow.types import Array
+from workflow.data.types import Array
 
 if TYPE_CHECKING:  # replay processes do not import torch
     import torch
@@ -21,7 +21,7 @@ SAMPLE = np.dtype(
         ("drawn", "i8"),  # times sampled into a batch
         ("loss", "f8"),  # estimated loss, NaN if unknown; see learners.replay_policies:ByLoss
         ("tag", "f8"),  # uniform in [0, 1), drawn when the sample leaves the recent buffer
-        ("pace", "f8"),  # this and the next: see workflow.types:Descriptor
+        ("pace", "f8"),  # this and the next: see workflow.data.types:Descriptor
         ("spread", "f8"),
     ]
 )  # per-sample metadata in a replay shard
@@ -127,7 +127,7 @@ class EvaluableModel(Protocol):
     """Optional `Model` methods that `billow evaluate` uses; arrays are as in `losses`.
 
     A model needs at least one of `draw`, `predict` and `reconstruct`. Billow looks for each through
-    its protocol in `workflow.abilities.model_abilities`.
+    its protocol in `workflow.data.abilities.model_abilities`.
     """
 
     @property

@@ -32,16 +32,16 @@ from learners.protocols import (
     SetsFraction,
 )
 from learners.replay_policies import Uniform
-from workflow.abilities.context_arrays import context_of, is_context, with_parameters
-from workflow.abilities.ragged import SHAPES, is_ragged, split
-from workflow.abilities.transform_abilities import Sampler, supports
-from workflow.arrays import stored
-from workflow.arrays.stored import LOST
+from workflow.data.abilities.context_arrays import context_of, is_context, with_parameters
+from workflow.data.abilities.ragged import SHAPES, is_ragged, split
+from workflow.data.abilities.transform_abilities import Sampler, supports
+from workflow.data.arrays import stored
+from workflow.data.arrays.stored import LOST
+from workflow.data.protocols import BatchLoss, Normaliser
+from workflow.data.recipes import BatchRecipe, RawSamples
+from workflow.data.types import Array, Batch, Key, Sample
+from workflow.data.windows.steps import EDGES
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost
-from workflow.plugin_protocols import BatchLoss, Normaliser
-from workflow.process.recipes import BatchRecipe, RawSamples
-from workflow.types import Array, Batch, Key, Sample
-from workflow.windows.steps import EDGES
 
 KEEP, LATENT, ORDER = 1, 2, 3  # RNG spawn keys for admission, latent noise and the order of boxes
 RECENT_BYTES = 2**30  # up to which a recent buffer grows to hold an output
@@ -68,7 +68,7 @@ class Shard:
         memory_bytes: Limit on sample data in memory, or None for no limit.
         folder: Where samples beyond `memory_bytes` are stored.
         digests: Whether to include the batch digest in each manifest.
-        ragged: Whether samples may differ in size and type; see `workflow.abilities.ragged`.
+        ragged: Whether samples may differ in size and type; see `workflow.data.abilities.ragged`.
         sampler: Builds the batches from parts of the samples, such as subgraphs.
         defers: Whether the caller takes recipes of copied samples too, instead of finished batches.
         grows: Whether the recent buffer grows beyond `now`, to hold its share of a batch and, up

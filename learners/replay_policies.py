@@ -19,9 +19,9 @@ from typing import Any
 import numpy as np
 
 from learners.protocols import ReservoirView
+from workflow.data.plugins import MAX_SIZE, at_most
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SIZE, at_most
-from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,6 +24,7 @@ from learners.components.field_memory import (
 from learners.components.input_noise import noisy_samples, pink, relative_amplitude
 from learners.components.integrals import keeping_integrals
 from learners.components.losses import RelativeError, RootMeanSquareError
+from learners.components.score_units import can_convert, convert, in_score_units
 from learners.components.segments import SegmentGradients
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
@@ -33,7 +34,6 @@ from learners.graph_network import LAYERS, GraphNetwork
 from learners.networks import build_network, checked_terms, infer, on_cpu, seeded_rng, size_limit
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.environment import full_float32
-from learners.score_units import can_convert, convert, in_score_units
 from learners.supervision.damping import NOISE_LEVEL, surviving_noise
 from learners.supervision.free_rollouts import FreeRollout, add_range, note_batch, range_buffer
 from learners.supervision.loss_checks import (
@@ -50,14 +50,14 @@ from learners.supervision.stored_cells import (
     without_repeats,
 )
 from learners.supervision.tiles import in_tiles
-from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
-from workflow.abilities.network_traits import NetworkFacts, NetworkTraits, declared_by
-from workflow.abilities.patches import RIM
+from workflow.data.abilities.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.data.abilities.network_traits import NetworkFacts, NetworkTraits, declared_by
+from workflow.data.abilities.patches import RIM
+from workflow.data.plugins import Call
+from workflow.data.windows.rollout import latest_frame
+from workflow.data.windows.steps import EDGES, INPUT, POSITIONS, TARGET
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import Call
 from workflow.scoring.score_units import Units
-from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import EDGES, INPUT, POSITIONS, TARGET
 
 log = logging.getLogger(__name__)
 

@@ -13,9 +13,9 @@ from learners.autoencoder import resolve_device
 from learners.components.decoders import Template, perceptron
 from learners.components.distances import CloudDistance, Sliced
 from learners.components.legendre import LegendreMemory
-from learners.score_units import convert, in_score_units
+from learners.components.score_units import convert, in_score_units
+from workflow.data.plugins import MAX_PARTICLES, MAX_REPEATS, MAX_SIZE, at_most
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_PARTICLES, MAX_REPEATS, MAX_SIZE, at_most
 from workflow.scoring.score_units import Units
 
 

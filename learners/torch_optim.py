@@ -14,10 +14,10 @@ from torch.optim import lr_scheduler
 
 from learners.optimizers import SGD, Adam, clip_by_norm, parameter_groups
 from learners.protocols import FollowsSteps, Optimizer
-from workflow import plugins
-from workflow.abilities.model_abilities import supports
+from workflow.data import plugins
+from workflow.data.abilities.model_abilities import supports
+from workflow.data.plugins import Call
 from workflow.errors import ConfigError
-from workflow.plugins import Call
 
 UNSUPPORTED = {
     torch.optim.LBFGS: "evaluates the loss several times per step, but learners aggregate one "

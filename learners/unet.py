@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from learners.components.grids import CONVOLUTIONS, check_fields, periodic_flags
-from workflow.abilities.network_traits import NetworkTraits
+from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
 
 FUNCTIONS = {1: nn.functional.conv1d, 2: nn.functional.conv2d, 3: nn.functional.conv3d}

@@ -18,8 +18,8 @@ import numpy as np
 from producers import shear
 from producers.setup import Setup, row_positions
 from producers.shear import Perturbation
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,8 +20,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from producers.units import ELECTRON_MASS, EPS0, C
+from workflow.data.types import Array, Frame, Series, Unit, offsets_are_lengths
 from workflow.errors import DataError
-from workflow.types import Array, Frame, Series, Unit, offsets_are_lengths
 
 FIELDS = ("E/x", "E/y", "E/z", "B/x", "B/y", "B/z")
 AXES = "xyz"

@@ -31,9 +31,9 @@ import numpy as np
 from producers import checks, shear, stuart, units
 from producers.parallel import ranks
 from producers.parallel.ranks import Outputs, Signal
+from workflow.data.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, at_most
+from workflow.data.types import Array, Box, Frame, Grid, Hosting, Series, Unit
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, at_most
-from workflow.types import Array, Box, Frame, Grid, Hosting, Series, Unit
 
 SOFTWARE = "Billow load generator"
 COMMENT = "Particles advected in an analytic vortex flow: a load for streams, not physics."

@@ -19,10 +19,10 @@ from producers import simulation
 from producers.parallel import halo, hosts, ranks, rendezvous
 from producers.parallel.ranks import CutOff
 from producers.setup import Setup
-from workflow import plugins
+from workflow.data import plugins
 from workflow.errors import BillowError, ConfigError, NodeLost, StreamError, StreamTimeout
-from workflow.utils import tcp
-from workflow.utils.tcp import Connection, MessageKind
+from workflow.system import tcp
+from workflow.system.tcp import Connection, MessageKind
 
 log = logging.getLogger(__name__)
 

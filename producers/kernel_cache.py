@@ -40,7 +40,7 @@ def cached_kernel(**options: Any) -> Callable[[Callable[..., Any]], Any]:
     """Like `cached_njit`. The process's other functions keep their own cache."""
     import numba
 
-    from workflow.arrays.compiled import cached_njit
+    from workflow.data.arrays.compiled import cached_njit
 
     def decorate(function: Callable[..., Any]) -> Any:
         settings: Any = numba.config

@@ -18,8 +18,8 @@ from producers import shear, units
 from producers.setup import Setup, row_positions
 from producers.shear import Perturbation
 from producers.solver import pic
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
 
 # Largest gamma with a verified growth rate (tests/physics/test_fast_flow.py).
 TESTED_GAMMA = {pic.Shape.CIC: 1.5, pic.Shape.TSC: 1.3, pic.Shape.PCS: 1.2}

@@ -15,8 +15,8 @@ from producers import diagnostics
 from producers.diagnostics import Growth
 from producers.snapshots import PlasmaSnapshot, SnapshotBuffer
 from producers.units import C
+from workflow.data.types import Array, Frame, Series
 from workflow.errors import DataError
-from workflow.types import Array, Frame, Series
 
 Rate = Callable[[float], float]  # k [1/m] -> growth rate [1/s]
 

@@ -9,7 +9,7 @@ import numpy as np
 
 from producers.diagnostics import Growth
 from producers.snapshots import PlasmaSnapshot, SnapshotBuffer
-from workflow.types import Array
+from workflow.data.types import Array
 
 INSTANTS = 4
 FAINT = 0.02  # fraction of the peak rms B_z at which the field becomes visible

@@ -33,9 +33,9 @@ from producers.farfield.sums import (
     Float64,
     ParticleBlocks,
 )
+from workflow.data.plugins import MAX_REPEATS, MAX_SIZE, at_most
+from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most
-from workflow.types import Array
 
 
 class FormFactor(enum.Enum):

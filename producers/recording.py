@@ -16,11 +16,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow import streams
+from workflow.data.plugins import MAX_SIZE, at_most
+from workflow.data.protocols import Arrival, StreamReader
+from workflow.data.types import Frame, Hosting, Series, StreamState
 from workflow.errors import BillowError, ConfigError, DataError, IterationSkipped, StreamBroken
-from workflow.plugin_protocols import Arrival, StreamReader
-from workflow.plugins import MAX_SIZE, at_most
 from workflow.streams.files.series import detect_engine, series_exists
-from workflow.types import Frame, Hosting, Series, StreamState
 
 if TYPE_CHECKING:
     from workflow.streams.readers.probe import RecordingInfo

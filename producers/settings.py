@@ -13,10 +13,10 @@ import numpy as np
 from producers import checks, units
 from producers.radiation import FarField, Radiation
 from producers.solver import pic
+from workflow.data.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, at_most
+from workflow.data.types import Array, Grid, Series, Unit
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_COUNT, MAX_REPEATS, MAX_SECONDS, MAX_SIZE, at_most
-from workflow.types import Array, Grid, Series, Unit
-from workflow.utils import tcp
+from workflow.system import tcp
 
 
 class Start(enum.Enum):

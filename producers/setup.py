@@ -9,7 +9,7 @@ import numpy as np
 
 from producers.settings import SimulationSettings, Start
 from producers.simulation import Simulation
-from workflow.types import Array, Hosting
+from workflow.data.types import Array, Hosting
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,7 +20,7 @@ from producers.parallel.slots import OutputSlot, Slabs
 from producers.radiation import FarField
 from producers.settings import SimulationSettings
 from producers.solver import pic
-from workflow.types import Array, Box, Frame, Hosting, Series
+from workflow.data.types import Array, Box, Frame, Hosting, Series
 
 log = logging.getLogger(__name__)
 

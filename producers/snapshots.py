@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)

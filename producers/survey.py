@@ -16,10 +16,10 @@ from typing import Any
 import numpy as np
 
 from producers import diagnostics
+from workflow.data.protocols import Arrival
+from workflow.data.types import Array, Frame, Series
 from workflow.errors import DataError
 from workflow.monitor.thumbnails import EVENT, MISSING, SIDE, Axis, encode_thumbnail
-from workflow.plugin_protocols import Arrival
-from workflow.types import Array, Frame, Series
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.types import (
+from workflow.data.types import (
     ACTION,
     CHARGE,
     DIMENSIONLESS,

@@ -10,24 +10,24 @@ import numpy as np
 
 from transforms.fields import Patch
 from transforms.patches import WALL_SHARE, DomainPatch, ValidationPatch
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import context_of, without_context
-from workflow.abilities.network_traits import NetworkTraits
-from workflow.abilities.patches import RIM
-from workflow.abilities.transform_abilities import KeepsReferences, RedrawsEvenly, supports
-from workflow.arrays import stored
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import context_of, without_context
+from workflow.data.abilities.network_traits import NetworkTraits
+from workflow.data.abilities.patches import RIM
+from workflow.data.abilities.transform_abilities import KeepsReferences, RedrawsEvenly, supports
+from workflow.data.arrays import stored
+from workflow.data.protocols import Normaliser, Transform
+from workflow.data.recipes import RawSamples
+from workflow.data.types import Array, Box, Frame, Sample
+from workflow.data.windows.steps import TARGET, count_steps, step_shapes
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Normaliser, Transform
-from workflow.process.recipes import RawSamples
-from workflow.types import Array, Box, Frame, Sample
-from workflow.windows.steps import TARGET, count_steps, step_shapes
 
 Arrays = Mapping[str, Array]
 ATTEMPTS = 16  # to find a part of a sample that has valid cells
 
 
 class Augmenter:
-    """Builds the batches of a replay shard; see `workflow.abilities.transform_abilities.Sampler`.
+    """Builds the batches of a replay shard; see `workflow.data.abilities.transform_abilities.Sampler`.
 
     Args:
         stages: The transforms. Their frames have only the arrays of a sample.

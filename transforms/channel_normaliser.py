@@ -11,10 +11,10 @@ from typing import Self
 import numpy as np
 
 from transforms.normalise import ROUNDING, Float64, Moments, RunningNormaliser
-from workflow.arrays.stored import BLOCK, channel_moments, count_non_finite
+from workflow.data.arrays.stored import BLOCK, channel_moments, count_non_finite
+from workflow.data.types import Array, Sample
+from workflow.data.windows.steps import INPUT, TARGET, single_step
 from workflow.errors import ConfigError, DataError
-from workflow.types import Array, Sample
-from workflow.windows.steps import INPUT, TARGET, single_step
 
 DOUBLE_ROUNDING = 2.0**-44  # like ROUNDING, for values that were kept as float64
 SINGLE_SPREAD = 2.0**-10  # the least std, relative to the magnitude, that float32 results show
@@ -167,7 +167,7 @@ class ChannelNormaliser(RunningNormaliser):
     def scale(self, name: str, stacked: Array, moments: Moments) -> tuple[Float64, Float64]:
         """Return the mean and std of an array (samples, channels, *grid), shaped to broadcast.
 
-        The array may also hold several steps; see `workflow.windows.steps`.
+        The array may also hold several steps; see `workflow.data.windows.steps`.
         """
         if not self._has_channels(name) or f"{name}/mean" not in moments:
             return super().scale(name, stacked, moments)

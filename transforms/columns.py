@@ -9,10 +9,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from transforms.records import real_particle_si, weighting_of
-from workflow.contract import ArrayMeaning, DataContract
-from workflow.contract.particle_names import WEIGHTS
+from workflow.data.contract import ArrayMeaning, DataContract
+from workflow.data.contract.particle_names import WEIGHTS
+from workflow.data.types import Frame
 from workflow.errors import ConfigError
-from workflow.types import Frame
 
 OFFSETS = {f"position/{axis}": f"positionOffset/{axis}" for axis in "xyzr"}
 

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from transforms.fields import Coarsen, Crop, Patch, _FieldStage, autoregressive_stage
-from workflow.abilities.context_arrays import HISTORY, PARAMETER, SPACING, TIME, TIME_STEP
-from workflow.contract.off_grid import is_off_grid
-from workflow.plugin_protocols import Transform
-from workflow.types import Array, Frame
-from workflow.windows.steps import TARGET
+from workflow.data.abilities.context_arrays import HISTORY, PARAMETER, SPACING, TIME, TIME_STEP
+from workflow.data.contract.off_grid import is_off_grid
+from workflow.data.protocols import Transform
+from workflow.data.types import Array, Frame
+from workflow.data.windows.steps import TARGET
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from workflow.data.plugins import MAX_SIZE, at_most
+from workflow.data.types import Array, Frame
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SIZE, at_most
-from workflow.types import Array, Frame
 
 NEAR = 2  # differences on each side of the edge that may contain the step
 USUAL = 1e-3  # typical change between adjacent frequencies of a flat spectrum [ln]

@@ -2,7 +2,7 @@
 
 Their arrays have shape (channels, *grid) and SI units. The grid is in array order, (z, y, x), and
 so are all per-axis settings. Stages that change the grid apply to every field on it, before or
-after its channels are stacked; see also `workflow.contract.off_grid`. NaN marks invalid cells.
+after its channels are stacked; see also `workflow.data.contract.off_grid`. NaN marks invalid cells.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ import numpy as np
 
 from transforms import meshes
 from transforms.invalid_cells import inspect_fields
-from workflow.abilities import transform_abilities as abilities
-from workflow.abilities.transform_abilities import DeclaresDraws, supports
-from workflow.arrays import locality, stored
-from workflow.contract import ArrayMeaning, Channel, DataContract
-from workflow.contract.description import TIME
+from workflow.data.abilities import transform_abilities as abilities
+from workflow.data.abilities.transform_abilities import DeclaresDraws, supports
+from workflow.data.arrays import locality, stored
+from workflow.data.contract import ArrayMeaning, Channel, DataContract
+from workflow.data.contract.description import TIME
+from workflow.data.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
+from workflow.data.protocols import Transform
+from workflow.data.types import Array, Dropped, Frame, Targets
+from workflow.data.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, TimeWindows
+from workflow.data.windows.division import Output
+from workflow.data.windows.period import ANY_INTERVAL, INTERVAL
+from workflow.data.windows.steps import INPUT, MESH, POSITIONS, TARGET, channel_range
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Transform
-from workflow.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
-from workflow.types import Array, Dropped, Frame, Targets
-from workflow.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep, TimeWindows
-from workflow.windows.division import Output
-from workflow.windows.period import ANY_INTERVAL, INTERVAL
-from workflow.windows.steps import INPUT, MESH, POSITIONS, TARGET, channel_range
 
 log = logging.getLogger(__name__)
 
@@ -296,7 +296,7 @@ class NextStep(_FieldStage):
 
 
 def _input_and_target(inputs: Sequence[Output], steps: Sequence[Output]) -> dict[str, Array]:
-    """Join the outputs of a time window into the arrays of `workflow.windows.steps`."""
+    """Join the outputs of a time window into the arrays of `workflow.data.windows.steps`."""
     newest = steps[-1]
     grid = newest.values.shape[1:]
     given = [array for output in steps for array in output.given]

@@ -10,9 +10,9 @@ from typing import Literal
 
 import numpy as np
 
+from workflow.data.plugins import MAX_SIZE, at_most
+from workflow.data.types import Frame
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SIZE, at_most
-from workflow.types import Frame
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -9,11 +9,11 @@ from functools import cached_property
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import DeclaresAugmentation, HasWindows, supports
+from workflow.data.abilities.transform_abilities import DeclaresAugmentation, HasWindows, supports
+from workflow.data.plugins import Call, parameters_of
+from workflow.data.protocols import Transform
+from workflow.data.types import Dropped, Frame
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Transform
-from workflow.plugins import Call, parameters_of
-from workflow.types import Dropped, Frame
 
 log = logging.getLogger(__name__)
 

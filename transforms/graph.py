@@ -16,15 +16,15 @@ from transforms.fields import NextStep, autoregressive_stage
 from transforms.invalid_cells import inspect_fields
 from transforms.neighbourhoods import EDGES, POSITIONS, NeighbourhoodSampler
 from transforms.normalise import Float64, Moments
-from workflow.abilities.model_abilities import ModelAttributes
-from workflow.abilities.transform_abilities import PassesMessages, Sampler, supports
-from workflow.contract import ArrayMeaning, Channel, DataContract
-from workflow.contract.comparison import describe_mesh
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.abilities.transform_abilities import PassesMessages, Sampler, supports
+from workflow.data.contract import ArrayMeaning, Channel, DataContract
+from workflow.data.contract.comparison import describe_mesh
+from workflow.data.plugins import MAX_REPEATS
+from workflow.data.protocols import Normaliser, Transform
+from workflow.data.types import Array, Frame
+from workflow.data.windows.steps import PRESCRIBED
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Normaliser, Transform
-from workflow.plugins import MAX_REPEATS
-from workflow.types import Array, Frame
-from workflow.windows.steps import PRESCRIBED
 
 MAX_NODES = 2**24  # float32 holds larger integers only approximately
 

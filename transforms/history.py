@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
+from workflow.data.plugins import MAX_SIZE, at_most
+from workflow.data.types import Array, Frame
+from workflow.data.windows import Instant, OutputPeriod
+from workflow.data.windows.period import own_iteration
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SIZE, at_most
-from workflow.types import Array, Frame
-from workflow.windows import Instant, OutputPeriod
-from workflow.windows.period import own_iteration
 
 Past = deque[tuple[int, Array]]  # iteration, values; oldest first
 

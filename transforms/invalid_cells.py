@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow.arrays import scans
-from workflow.types import Array, FieldSummary, Frame, Unit
-from workflow.windows.division import MIN_FILL
+from workflow.data.arrays import scans
+from workflow.data.types import Array, FieldSummary, Frame, Unit
+from workflow.data.windows.division import MIN_FILL
 
 NETCDF_FILL = 9.969209968386869e36
 LARGEST = float(np.finfo(np.float32).max)

@@ -8,11 +8,11 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from workflow.arrays import scans
-from workflow.contract.off_grid import is_off_grid
+from workflow.data.arrays import scans
+from workflow.data.contract.off_grid import is_off_grid
+from workflow.data.types import Array, Frame
+from workflow.data.windows.steps import EDGES
 from workflow.errors import INIT_ADVICE, ConfigError, DataError
-from workflow.types import Array, Frame
-from workflow.windows.steps import EDGES
 
 SINGLE_RANGE = 1e-30, 1e30  # magnitudes that float32 holds well
 SINGLE_SPREAD = 2.0**-8  # of the magnitude; float32 then resolves the spread to 16 bits
@@ -151,7 +151,7 @@ def on_grid(frame: Frame) -> dict[str, Array]:
 
 
 def beside_grid(frame: Frame) -> dict[str, Array]:
-    """Return the arrays that `workflow.contract.off_grid` describes."""
+    """Return the arrays that `workflow.data.contract.off_grid` describes."""
     return {name: array for name, array in frame.arrays.items() if is_off_grid(frame, name)}
 
 

@@ -13,16 +13,16 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 from scipy import sparse
 
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
-from workflow.abilities.transform_abilities import HasScale
-from workflow.arrays import stored
-from workflow.arrays.digests import digest_of
-from workflow.contract.comparison import mean_edge_length
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.data.abilities.transform_abilities import HasScale
+from workflow.data.arrays import stored
+from workflow.data.arrays.digests import digest_of
+from workflow.data.contract.comparison import mean_edge_length
+from workflow.data.types import Array
+from workflow.data.windows.steps import EDGES as EDGES
+from workflow.data.windows.steps import POSITIONS as POSITIONS
 from workflow.errors import ConfigError, DataError
-from workflow.types import Array
-from workflow.windows.steps import EDGES as EDGES
-from workflow.windows.steps import POSITIONS as POSITIONS
 
 KEPT_INDICES = 4  # one for each connectivity
 KEPT_LENGTHS = 2**16  # a moving mesh has one for each sample

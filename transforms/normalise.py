@@ -21,9 +21,9 @@ from typing import Literal, Self
 import numpy as np
 from numpy.typing import NDArray
 
+from workflow.data.types import Array, Sample
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import Array, Sample
 
 Float64 = NDArray[np.float64]
 Moments = Mapping[str, Array]
@@ -122,7 +122,7 @@ class RunningNormaliser:
         return moments
 
     def for_scores(self) -> Self:
-        """See `workflow.abilities.transform_abilities.MeasuresScores`."""
+        """See `workflow.data.abilities.transform_abilities.MeasuresScores`."""
         other = replace(self, freeze_after=None)
         vars(other)["_warnings"] = _NoWarnings("")  # their advice is about the training data
         return other
@@ -194,7 +194,7 @@ class RunningNormaliser:
         return merged
 
     def merge_stacked(self, old: Moments, stacked: Moments) -> dict[str, Array] | None:
-        """See `workflow.abilities.transform_abilities.MergesStacked`."""
+        """See `workflow.data.abilities.transform_abilities.MergesStacked`."""
         before = int(old.get(SAMPLES, 0))
         added = stacked[SAMPLES].sum()
         freezes_meanwhile = before < (self.freeze_after or 0) < before + added

@@ -8,12 +8,12 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from transforms.fields import Patch
-from workflow.abilities.network_traits import NetworkTraits
-from workflow.abilities.patches import RIM
-from workflow.arrays import stored
-from workflow.types import Array, Frame
-from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, TARGET, single_step
+from workflow.data.abilities.network_traits import NetworkTraits
+from workflow.data.abilities.patches import RIM
+from workflow.data.arrays import stored
+from workflow.data.types import Array, Frame
+from workflow.data.windows.rollout import latest_frame
+from workflow.data.windows.steps import INPUT, TARGET, single_step
 
 WIDEST_RIM = 10  # a patch is at least so many times as wide
 USUAL_REACH = 11  # of a network that declares none

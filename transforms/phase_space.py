@@ -17,13 +17,13 @@ from transforms.records import (
     weighting_of,
     weighting_power,
 )
-from workflow.contract import ArrayMeaning, Channel, DataContract
-from workflow.contract.particle_names import WEIGHTS
-from workflow.contract.units import is_gamma_beta, parse_unit, unit_text
+from workflow.data.contract import ArrayMeaning, Channel, DataContract
+from workflow.data.contract.particle_names import WEIGHTS
+from workflow.data.contract.units import is_gamma_beta, parse_unit, unit_text
+from workflow.data.types import DIMENSIONLESS, MASS, MOMENTUM, VELOCITY, Domain, Frame, Unit
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.positions import position_cells, position_m
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import DIMENSIONLESS, MASS, MOMENTUM, VELOCITY, Domain, Frame, Unit
 
 SPEED_OF_LIGHT = 299_792_458.0  # [m/s] exact: SI Brochure, 9th edition (2019), section 2.2
 ELECTRON_MASS = 9.1093837139e-31  # [kg]

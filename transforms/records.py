@@ -5,9 +5,9 @@ from __future__ import annotations
 import numpy as np
 from numpy.typing import NDArray
 
-from workflow.contract.particle_names import WEIGHTS
+from workflow.data.contract.particle_names import WEIGHTS
+from workflow.data.types import Array, Frame, Unit
 from workflow.errors import INIT_ADVICE, DataError
-from workflow.types import Array, Frame, Unit
 
 Float64 = NDArray[np.float64]
 

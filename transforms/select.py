@@ -9,10 +9,10 @@ from typing import Literal
 
 import numpy as np
 
+from workflow.data.plugins import MAX_SIZE, at_most
+from workflow.data.types import Box, Dropped, Frame
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import MAX_SIZE, at_most
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import Box, Dropped, Frame
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -10,10 +10,10 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from workflow.data.plugins import MAX_SIZE, at_most
+from workflow.data.types import Array, Box, Frame, Unit
 from workflow.errors import INIT_ADVICE, ConfigError, DataError
-from workflow.plugins import MAX_SIZE, at_most
 from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUENCY
-from workflow.types import Array, Box, Frame, Unit
 
 Float64 = NDArray[np.float64]
 
@@ -86,7 +86,7 @@ class LogSpectrum:
         return "never" if self.unit_si is None else "to SI"
 
     def with_unit(self, trained: float) -> LogSpectrum:
-        """See `workflow.abilities.transform_abilities.AdoptsUnit`."""
+        """See `workflow.data.abilities.transform_abilities.AdoptsUnit`."""
         return dataclasses.replace(self, unit_si=self.unit_si or trained)
 
     def needs(self) -> tuple[str, ...]:

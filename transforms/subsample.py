@@ -11,11 +11,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from transforms.records import array_of, weights_path
-from workflow.arrays.ranges import RangeSampling, all_equal
-from workflow.contract.particle_names import WEIGHTING, WEIGHTS
+from workflow.data.arrays.ranges import RangeSampling, all_equal
+from workflow.data.contract.particle_names import WEIGHTING, WEIGHTS
+from workflow.data.plugins import MAX_PARTICLES, MAX_SIZE, at_most
+from workflow.data.types import Array, Dropped, Frame, Unit
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import MAX_PARTICLES, MAX_SIZE, at_most
-from workflow.types import Array, Dropped, Frame, Unit
 
 BLOCK = 32  # weights per partial sum
 

@@ -9,10 +9,15 @@ from typing import ClassVar
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import HasWindows, Remembers, supports, taken_arrays
+from workflow.data.abilities.transform_abilities import (
+    HasWindows,
+    Remembers,
+    supports,
+    taken_arrays,
+)
+from workflow.data.protocols import Transform
+from workflow.data.types import Array, Frame
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Transform
-from workflow.types import Array, Frame
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
-from workflow.types import (
+from workflow.data.types import (
     Array,
     Batch,
     Gradient,
@@ -104,5 +104,5 @@ class Learner(Protocol):
         ...
 
     def digest(self) -> str:
-        """Return `workflow.arrays.digests.digest_of_weights` of the current state."""
+        """Return `workflow.data.arrays.digests.digest_of_weights` of the current state."""
         ...

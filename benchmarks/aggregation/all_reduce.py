@@ -26,9 +26,9 @@ from benchmarks.common.processes import ROOT
 from benchmarks.common.rows import row, show
 from learners.reducers import mean
 from learners.reducers.reducer import Reducer
+from workflow.data.types import Gradient, Update
 from workflow.runtime.executor import ActorHandle, RefList
 from workflow.runtime.ray_executor import RayExecutor
-from workflow.types import Gradient, Update
 
 LEARNERS = 4
 NAMES = tuple(f"learner-{i}" for i in range(LEARNERS))

@@ -25,9 +25,9 @@ from benchmarks.learning.untuned import SEEDS, Streamed
 from learners.attacks import SignFlip
 from learners.collusion import ALittleIsEnough, AttackDirection, Worst, apply_attack
 from workflow.config.schema import ReducerConfig
+from workflow.data.protocols import Attack, Collusion
+from workflow.data.types import Array
 from workflow.driver.planning.rules import build_rule
-from workflow.plugin_protocols import Attack, Collusion
-from workflow.types import Array
 
 LEARNERS, BYZANTINE = 9, 2
 WORK = (

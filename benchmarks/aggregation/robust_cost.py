@@ -22,8 +22,8 @@ from benchmarks.common.rows import row, show
 from learners.peers.direct import DirectAllReduce
 from learners.peers.transport import Exchanges
 from learners.reducers import mixed_trimmed_mean
+from workflow.data.types import Array
 from workflow.state.journal import read_journal, run_file
-from workflow.types import Array
 
 WIDTH = 2000  # of a linear layer
 GRADIENT_BYTES = 4 * WIDTH * (WIDTH + 1)

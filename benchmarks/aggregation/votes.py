@@ -37,8 +37,8 @@ from benchmarks.simulators.voting import SimulatedRun, StepFaults
 from learners.attacks import SignFlip
 from learners.reducers import median
 from learners.reducers.voted import VotedReducer
-from workflow.arrays.digests import digest_of
-from workflow.types import Gradient
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Gradient
 from workflow.votes.evidence import Evidence
 from workflow.votes.poll import majority
 

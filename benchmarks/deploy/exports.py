@@ -20,8 +20,8 @@ from learners.deploy.reconstruction import one_thread
 from learners.inference.model_file import require_onnx
 from learners.networks import build_network
 from learners.state.snapshots import copy_weights
-from workflow import plugins
-from workflow.evaluation.export import ExportOptions, export_contents
+from workflow.commands.evaluation.export import ExportOptions, export_contents
+from workflow.data import plugins
 
 CELLS, SAMPLES, HELD_OUT = 64, 9216, 1024
 MSE = f"{ERROR}, target (MSE)"

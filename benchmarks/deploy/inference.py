@@ -20,8 +20,8 @@ from learners.inference.blocks import every_kth, find_blocks, skipping
 from learners.networks import build_network
 from learners.runtime.environment import deterministic_torch
 from learners.supervised import Supervised
-from workflow.inference.run import Settings, infer
-from workflow.utils.progress import Progress
+from workflow.commands.inference.run import Settings, infer
+from workflow.system.progress import Progress
 
 
 class ResNet(nn.Module):

@@ -16,15 +16,15 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from benchmarks.common.rows import row, show
-from workflow.diagnosis.diagnoser import CONFIDENT
-from workflow.diagnosis.forest import Forest, grow
-from workflow.diagnosis.graph import vote, walk
-from workflow.diagnosis.kinds import CLASSES
-from workflow.diagnosis.models import StateClassifier
-from workflow.diagnosis.verdicts import inferred
-from workflow.diagnosis.window import NODE, Window
-from workflow.drill.table import Recording, culprits, load_table, train
-from workflow.types import Array
+from workflow.commands.drill.table import Recording, culprits, load_table, train
+from workflow.data.types import Array
+from workflow.monitor.diagnosis.diagnoser import CONFIDENT
+from workflow.monitor.diagnosis.forest import Forest, grow
+from workflow.monitor.diagnosis.graph import vote, walk
+from workflow.monitor.diagnosis.kinds import CLASSES
+from workflow.monitor.diagnosis.models import StateClassifier
+from workflow.monitor.diagnosis.verdicts import inferred
+from workflow.monitor.diagnosis.window import NODE, Window
 
 JUDGED_S = 4.5  # the last window before this time after the start of a fault is used
 DOUBLE = "double"  # the recording with two faults at a time, under the workload "direct"

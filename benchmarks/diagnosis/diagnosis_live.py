@@ -12,14 +12,14 @@ from typing import Any
 
 from benchmarks.common.rows import row, show
 from benchmarks.diagnosis.workloads import workload
-from workflow.diagnosis.diagnoser import diagnose
-from workflow.diagnosis.features import total
-from workflow.diagnosis.store import TelemetryReader
-from workflow.drill.plan import Fault
-from workflow.drill.record import score
-from workflow.drill.rig import Rig
-from workflow.drill.session import DrillOptions, run_drill
+from workflow.commands.drill.plan import Fault
+from workflow.commands.drill.record import score
+from workflow.commands.drill.rig import Rig
+from workflow.commands.drill.session import DrillOptions, run_drill
 from workflow.driver.folder import make_run_folder
+from workflow.monitor.diagnosis.diagnoser import diagnose
+from workflow.monitor.diagnosis.features import total
+from workflow.monitor.diagnosis.store import TelemetryReader
 
 Rows = list[dict[str, Any]]
 

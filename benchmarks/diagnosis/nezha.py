@@ -18,10 +18,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow.diagnosis.forest import Forest, grow
-from workflow.diagnosis.graph import walk
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
+from workflow.monitor.diagnosis.forest import Forest, grow
+from workflow.monitor.diagnosis.graph import walk
 
 SYSTEMS = {
     "OnlineBoutique": ("2022-08-22", "2022-08-23"),

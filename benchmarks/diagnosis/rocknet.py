@@ -14,10 +14,10 @@ import numpy as np
 import psutil
 
 from benchmarks.common.rows import row, show
-from workflow.diagnosis.rocknet import RockNet
-from workflow.diagnosis.rocknet_training import AgentTrainer, local_agents, training_set
-from workflow.drill.table import load_table
-from workflow.types import Array
+from workflow.commands.drill.table import load_table
+from workflow.data.types import Array
+from workflow.monitor.diagnosis.rocknet import RockNet
+from workflow.monitor.diagnosis.rocknet_training import AgentTrainer, local_agents, training_set
 
 
 class CountingTrainer(AgentTrainer):

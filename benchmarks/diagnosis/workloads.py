@@ -10,10 +10,10 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
+from workflow.commands.drill.session import DrillOptions, run_drill
+from workflow.commands.drill.table import TABLE, read_drill, save_table, train
 from workflow.config.loader import Config, load_config
-from workflow.diagnosis.models import DATA, save_classifier
-from workflow.drill.session import DrillOptions, run_drill
-from workflow.drill.table import TABLE, read_drill, save_table, train
+from workflow.monitor.diagnosis.models import DATA, save_classifier
 
 BASE = {
     "source": {

@@ -37,11 +37,11 @@ from benchmarks.common.processes import ROOT
 from benchmarks.faults.ticker import Ticker
 from benchmarks.faults.trials import CONFIG, LAST, SILENCE_S, Outcome, Trial, main
 from workflow import streams
+from workflow.data.types import Hosting, StreamState
 from workflow.driver.run import Run
 from workflow.state.journal import read_journal
 from workflow.streams.sst.contact import writer_note_path
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
-from workflow.types import Hosting, StreamState
 
 HOW = ("stop", "restart", "wait", "freeze", "file")
 PICK_UP_S = 2.0

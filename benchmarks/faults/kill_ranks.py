@@ -19,8 +19,8 @@ import threading
 import time
 
 from producers.khi import KelvinHelmholtz
+from workflow.data.types import Hosting
 from workflow.errors import NodeLost
-from workflow.types import Hosting
 
 LIMIT_S = 10.0
 

@@ -17,9 +17,9 @@ from typing import Any
 
 import numpy as np
 
-from workflow.arrays.digests import digest_of
-from workflow.plugin_protocols import LAST_STEP
-from workflow.types import Array, Batch, Gradient, Update
+from workflow.data.arrays.digests import digest_of
+from workflow.data.protocols import LAST_STEP
+from workflow.data.types import Array, Batch, Gradient, Update
 
 WEIGHTS = "weights/mean"
 

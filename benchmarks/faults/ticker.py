@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from workflow.types import LENGTH, MASS, MOMENTUM, Box, Frame, Grid, Hosting, Series, Unit
+from workflow.data.types import LENGTH, MASS, MOMENTUM, Box, Frame, Grid, Hosting, Series, Unit
 
 DT_S = 1e-16
 ELECTRON_KG = np.float64(9.1093837e-31)

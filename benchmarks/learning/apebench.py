@@ -24,9 +24,9 @@ import billow
 from benchmarks.common.processes import PEERS_FOLDER, call, peer_python
 from benchmarks.common.rows import row, show
 from benchmarks.learning.untuned_tasks import Data
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
-from workflow.utils.processes import PYTHON
+from workflow.system.processes import PYTHON
 
 SEEDS = (1, 2, 3)
 HORIZON, LONG = 100, 500  # steps; the second is ten times a training simulation

@@ -18,13 +18,13 @@ import yaml
 import billow
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
+from workflow.commands.suggestion.readers import BOXES
 from workflow.config.examples import EXAMPLES_FOLDER
+from workflow.data.types import Array, Frame, Sample
 from workflow.driver.launch import load_plan
 from workflow.ingest import chain as chains
 from workflow.ingest.local.offline import read_frames
-from workflow.suggestion.readers import BOXES
-from workflow.types import Array, Frame, Sample
-from workflow.utils.processes import PYTHON
+from workflow.system.processes import PYTHON
 
 BILLOW = (*PYTHON, "-m", "billow")
 TILES = {"x": 16, "y": 32}  # stand for ranks

@@ -25,10 +25,10 @@ from learners.evaluation.metrics import direction_accuracy
 from learners.inference import loading
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
+from workflow.data.types import Array, Hosting, Sample
 from workflow.driver.planning.plan import plan
 from workflow.ingest import chain as chains
 from workflow.scoring.scores import quantiles
-from workflow.types import Array, Hosting, Sample
 
 CONFIG = EXAMPLES_FOLDER / "khi-laptop.yaml"
 UNSEEN = 1001
@@ -49,7 +49,7 @@ BUDGETS, RATE_HZ = ("null", "0.5", "0.05"), 4
 
 def billow(command: str, *arguments: str) -> None:
     """Run a command on CONFIG."""
-    line = [sys.executable, "-m", "workflow.cli", command, str(CONFIG), *arguments]
+    line = [sys.executable, "-m", "workflow.commands.cli", command, str(CONFIG), *arguments]
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as folder:
         subprocess.run(line, check=True, stdout=subprocess.DEVNULL, cwd=folder)
 

@@ -14,10 +14,11 @@ import yaml
 
 import billow
 from benchmarks.common.rows import row, show
-from workflow import plugins, streams
+from workflow import streams
+from workflow.commands.evaluation.evaluate import evaluate
+from workflow.commands.suggestion.config_text import render_block
 from workflow.config.examples import EXAMPLES_FOLDER
-from workflow.evaluation.evaluate import evaluate
-from workflow.suggestion.config_text import render_block
+from workflow.data import plugins
 
 CONFIG = EXAMPLES_FOLDER / "khi-fields.yaml"
 SEEDS, UNSEEN_SEEDS = range(1, 6), (1001, 1002, 1003)

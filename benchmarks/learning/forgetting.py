@@ -36,11 +36,11 @@ from rich.table import Table
 from workflow import streams
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
+from workflow.data.types import Array, Frame, Hosting
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.plan import plan
 from workflow.driver.run import Run
 from workflow.ingest import chain as chains
-from workflow.types import Array, Frame, Hosting
 
 CONFIG = EXAMPLES_FOLDER / "khi-forgetting.yaml"
 SEEDS = (1, 2, 3, 4, 5)

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 import billow
 from benchmarks.common.rows import row, show
 from learners.deploy.safetensors_file import export
-from workflow.types import Array
+from workflow.data.types import Array
 
 CELLS, OUTPUTS, PERIOD = 16, 10, 4
 RANGES = {"alpha": (0.02, 0.24), "aspect": (0.5, 2), "width": (1.5, 4), "x": (4, 12), "y": (4, 12)}

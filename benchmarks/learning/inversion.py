@@ -51,7 +51,7 @@ from learners.flows import Conditional
 from learners.inversion import SpectrumInversion
 from learners.mixture import CloudMixture
 from transforms.normalise import RunningNormaliser
-from workflow.types import Array, Sample
+from workflow.data.types import Array, Sample
 
 KEPT = Path("runs") / "bench-inversion"
 NEAREST = "nearest training sample"

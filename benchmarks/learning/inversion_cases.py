@@ -41,8 +41,8 @@ from producers.radiation import Radiation, Window
 from producers.settings import Start
 from producers.shear import Perturbation
 from producers.solver import pic
+from workflow.data.types import Array, Box, Sample
 from workflow.errors import ConfigError
-from workflow.types import Array, Box, Sample
 
 FLOOR = 1e-9  # of |A|^2, as in the published spectra
 DEPTH = 12  # cells along z, of all PIConGPU's runs here

@@ -20,19 +20,19 @@ from learners.evaluation.baselines import NearestSampleBaseline, RidgeBaseline
 from learners.evaluation.evaluator import Evaluation
 from learners.evaluation.inversion import inversion_scores
 from learners.evaluation.metrics import coverage, direction_accuracy
-from workflow import plugins
+from workflow.commands.evaluation.checkpoint_samples import replay_samples
+from workflow.commands.evaluation.evaluate import make_samples
+from workflow.commands.evaluation.spectrum_axes import spectrum_axes
+from workflow.commands.evaluation.trained import find_trained_run
+from workflow.data import plugins
+from workflow.data.types import Array, Sample
 from workflow.driver.planning.adapters import build_augmentation
-from workflow.ensemble.history import OUTPUT, journal_path
-from workflow.evaluation.checkpoint_samples import replay_samples
-from workflow.evaluation.evaluate import make_samples
-from workflow.evaluation.spectrum_axes import spectrum_axes
-from workflow.evaluation.trained import find_trained_run
+from workflow.ingest.ensemble.history import OUTPUT, journal_path
 from workflow.scoring.lookup import COUNTS, lookup_crps, spectrum_mirrors
 from workflow.scoring.scores import crps, quantiles
 from workflow.state.checkpoint import inference_weights, read_checkpoint
 from workflow.state.journal import read_journal
-from workflow.types import Array, Sample
-from workflow.utils.progress import Progress
+from workflow.system.progress import Progress
 
 UNSEEN_SEED = 2001
 DRAWS = 19  # per box; the second lowest and second highest bound an interval of 80 %

@@ -19,7 +19,7 @@ import numpy as np
 from benchmarks.learning import inversion
 from benchmarks.learning import inversion_cases as cases
 from learners.evaluation.results import Row
-from workflow.types import Sample
+from workflow.data.types import Sample
 
 
 def errors(published: list[Sample], simulations: int, seed: int) -> Row:

@@ -18,11 +18,11 @@ from learners.learner import TorchLearner
 from learners.optimizers import Adam
 from learners.replay import Shard
 from transforms.normalise import RunningNormaliser
-from workflow import plugins
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
+from workflow.data import plugins
+from workflow.data.types import Array, Sample, Update
 from workflow.state.checkpoint import read_checkpoint, write_checkpoint
-from workflow.types import Array, Sample, Update
 
 EXAMPLE = EXAMPLES_FOLDER / "khi-3d.yaml"
 

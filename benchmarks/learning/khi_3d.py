@@ -29,10 +29,10 @@ from benchmarks.learning.inversion_runs import (
     unseen_samples,
 )
 from transforms.spectrum import LogSpectrum
+from workflow.commands.evaluation.trained import find_trained_run
+from workflow.data.types import Array, Box, Frame, Sample, Unit
 from workflow.errors import ConfigError
-from workflow.evaluation.trained import find_trained_run
 from workflow.ingest import chain as chains
-from workflow.types import Array, Box, Frame, Sample, Unit
 
 KEPT = Path("runs") / "bench-khi-3d"
 RECORD = "Amplitude_distributed"

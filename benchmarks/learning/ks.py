@@ -24,8 +24,8 @@ import billow
 from benchmarks.common.rows import row, show
 from benchmarks.learning import ks_case
 from benchmarks.learning.untuned import first_step_within
-from workflow.types import Array
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.data.types import Array
+from workflow.system.processes import PYTHON, python_environment
 
 RATES = {1: 0.02, 4: 0.02}  # by unrolled steps
 SEEDS, TEST_SEEDS, HORIZON, REPORTED = range(1, 4), range(1000, 1032), 100, (10, 30)

@@ -95,7 +95,7 @@ def untuned(out: str, seed: int, unroll: int, steps: int, checkpoint_every: int)
     import yaml
 
     import billow
-    from workflow.suggestion.config_text import render_block
+    from workflow.commands.suggestion.config_text import render_block
 
     settings = job_config(seed, unroll, lr=0.0)
     learners = settings["learners"]

@@ -15,7 +15,7 @@ from functools import partial
 import numpy as np
 
 import billow
-from workflow.types import Array
+from workflow.data.types import Array
 
 EDDY_CELLS = 24
 MACH = 0.15

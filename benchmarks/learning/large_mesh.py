@@ -23,10 +23,10 @@ from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from learners.graph_network import LAYERS, GraphNetwork
 from transforms.neighbourhoods import NeighbourhoodSampler
-from workflow.abilities.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.data.abilities.context_arrays import EDGE_LENGTH, SEEDS
+from workflow.data.types import Array
 from workflow.state.journal import read_journal
 from workflow.streams.layouts.edges import edges_of
-from workflow.types import Array
 
 SEED_NODES = 1024
 OUTPUTS = 16

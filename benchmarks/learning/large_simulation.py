@@ -27,9 +27,9 @@ import billow
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from benchmarks.learning.large_case import KINDS
+from workflow.data.types import Array
 from workflow.scoring.field_scores import vrmse
-from workflow.types import Array
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 BILLOW = [sys.executable, "-m", "billow"]
 SOLVER = [sys.executable, "-m", "benchmarks.learning.large_case"]

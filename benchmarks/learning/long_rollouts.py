@@ -26,9 +26,9 @@ from benchmarks.common.rows import row, show
 from benchmarks.learning import ks_case
 from learners.inference.checkpoint_contents import contents
 from learners.inference.loading import assemble
+from learners.inference.surrogate import Surrogate
 from learners.supervised import Supervised
-from learners.surrogate import Surrogate
-from workflow.types import Array
+from workflow.data.types import Array
 
 Rows = list[dict[str, Any]]
 

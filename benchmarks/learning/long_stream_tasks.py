@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.learning.untuned_tasks import Model, curvature, integrate, rms, slope, smooth_noise
-from workflow.types import Array
+from workflow.data.types import Array
 
 Simulated = tuple[Array, dict[str, Array]]
 

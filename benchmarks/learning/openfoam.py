@@ -23,11 +23,11 @@ from scipy.interpolate import LinearNDInterpolator, NearestNDInterpolator
 import billow
 from benchmarks.common.rows import row, show
 from learners.inference.loading import load
-from learners.surrogate import Surrogate
+from learners.inference.surrogate import Surrogate
+from workflow.data.types import Array
 from workflow.errors import ConfigError
 from workflow.streams.layouts.edges import edges_of
 from workflow.streams.vtk.remote import RemoteFile, VtkStore, graph_cache
-from workflow.types import Array
 
 EXAMPLE = Path(billow.__file__).parents[1] / "examples" / "openfoam"
 KEPT = Path("runs").absolute() / "bench-openfoam"

@@ -17,8 +17,8 @@ import numpy as np
 from learners.learner import TorchLearner
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
+from workflow.data.types import Batch, Key, Update
 from workflow.driver.planning.plan import plan
-from workflow.types import Batch, Key, Update
 
 CONFIG = EXAMPLES_FOLDER / "paper-size.yaml"
 PARTICLES = 30_000

@@ -22,8 +22,8 @@ import billow
 from benchmarks.common.rows import row, show
 from learners.inference.checkpoint_contents import contents
 from learners.inference.loading import assemble
+from workflow.data.types import Array
 from workflow.scoring.field_scores import vrmse
-from workflow.types import Array
 
 CELLS = 256  # along each axis
 PATCH = {"use": "transforms.fields:Patch", "size": 32}

@@ -29,9 +29,9 @@ from learners.mixture import CloudMixture
 from learners.posterior import MAX_INPUT, CalibratedInversion
 from transforms.normalise import RunningNormaliser
 from transforms.symmetry import Mirror
+from workflow.data.types import Array, Sample
 from workflow.errors import ConfigError
 from workflow.scoring.scores import crps, quantiles
-from workflow.types import Array, Sample
 
 STEPS, FOLDS, ELECTRONS = 600, 5, 2048
 # The z mirror is exact. The y mirror is a symmetry of the flow but not of the detectors, so it only

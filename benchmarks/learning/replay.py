@@ -31,7 +31,7 @@ from benchmarks.peers.published_replay import PublishedBuffer, stacked
 from learners.replay import Shard
 from learners.replay_policies import RegimeBalanced, Uniform
 from transforms.normalise import RunningNormaliser
-from workflow.types import Array, Box, Descriptor, Sample
+from workflow.data.types import Array, Box, Descriptor, Sample
 
 SHAPES: dict[str, dict[str, tuple[int, ...]]] = {
     "256 electrons": {"particles": (256, 6)},

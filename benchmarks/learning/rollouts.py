@@ -21,9 +21,9 @@ import billow
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from benchmarks.learning.untuned_tasks import Data
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
-from workflow.utils.processes import PYTHON
+from workflow.system.processes import PYTHON
 
 SEEDS = (11, 12, 13)
 SEEN, UNSEEN = 12, 2  # simulations

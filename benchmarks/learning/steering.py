@@ -22,8 +22,8 @@ from torch import nn
 from benchmarks.common.rows import row, show
 from learners.inference.checkpoint_contents import contents
 from learners.inference.loading import assemble
+from workflow.data.types import Array
 from workflow.driver.launch import launch
-from workflow.types import Array
 
 CELLS = 64
 OUTPUTS = 11

@@ -29,7 +29,7 @@ from benchmarks.learning import untuned_script
 from benchmarks.learning.untuned_script import Script
 from benchmarks.learning.untuned_tasks import EDGES, TASKS, Data, Model, simulate
 from workflow.state.checkpoint import list_checkpoints
-from workflow.utils.processes import PYTHON
+from workflow.system.processes import PYTHON
 
 SEEDS = (11, 12, 13)
 SMALL = {"width": 32, "reach": 3}  # one gated layer, which is trained on single steps

@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 Model = Callable[[Tensor], Tensor]  # from physical inputs to physical outputs
 

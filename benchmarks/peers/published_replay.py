@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from learners.protocols import ReservoirView
-from workflow.types import Array, Sample
+from workflow.data.types import Array, Sample
 
 
 @dataclass(frozen=True, kw_only=True)

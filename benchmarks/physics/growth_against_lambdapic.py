@@ -25,7 +25,7 @@ from producers import shear, units
 from producers.khi import KelvinHelmholtz
 from producers.shear import Perturbation
 from producers.solver.pic import Shape
-from workflow.types import Array, Hosting
+from workflow.data.types import Array, Hosting
 
 GAMMA = 1.021
 KV = 0.612  # k v0 / W, near the fastest mode

@@ -26,7 +26,7 @@ from benchmarks.common.scripts import arguments
 from producers import diagnostics, shear
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
-from workflow.types import Array, Hosting
+from workflow.data.types import Array, Hosting
 
 DATA = Path(__file__).parents[1] / "data" / "khi_boxes.csv"
 GRID, BOXES = (192, 256), (4, 8)  # cells and boxes along x, y

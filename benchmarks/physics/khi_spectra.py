@@ -32,7 +32,7 @@ from producers import shear, simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation, Window
 from producers.settings import Start
-from workflow.types import Array
+from workflow.data.types import Array
 
 DATA = Path(__file__).parents[1] / "data" / "khi_boxes_spectra.npz"
 GRID, BOXES = (48, 256, 12), (1, 8)  # cells; boxes along x, y

@@ -23,7 +23,7 @@ import numpy as np
 from benchmarks.common.scripts import arguments
 from producers import diagnostics
 from producers.khi import KelvinHelmholtz
-from workflow.types import Array, Hosting
+from workflow.data.types import Array, Hosting
 
 DATA = Path(__file__).parents[1] / "data" / "picongpu_khi2d_128x128_energy.csv"
 CONFIG = KelvinHelmholtz(grid=(128, 128), last_step=2000, period=10)

@@ -18,7 +18,7 @@ import numpy as np
 from producers import units
 from producers.khi import KelvinHelmholtz
 from producers.solver import pic
-from workflow.types import Array
+from workflow.data.types import Array
 
 DATA = Path(__file__).parents[2] / "tests" / "data" / "picongpu_khi2d_32x64.npz"
 CONFIG = KelvinHelmholtz(grid=(32, 64), last_step=0, period=1, temperature_ev=0.0)

@@ -15,7 +15,7 @@ from producers import shear, simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import FarField
 from producers.solver import pic
-from workflow.types import Array
+from workflow.data.types import Array
 
 
 class Clock(enum.Enum):

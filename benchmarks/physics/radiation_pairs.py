@@ -39,7 +39,7 @@ from benchmarks.physics.radiation_case import Boxes, Clock, ours, sides
 from producers import simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation, Window
-from workflow.types import Array
+from workflow.data.types import Array
 
 DATA = Path(__file__).parents[1] / "data" / "picongpu_khi3d_radiation.npz"
 GRID, BOXES = (48, 96, 12), (2, 4)  # cells x, y, z; boxes along x, y

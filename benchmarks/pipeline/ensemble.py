@@ -22,10 +22,10 @@ from torch import nn
 
 from benchmarks.common.rows import row, show
 from benchmarks.pipeline.heat import CELLS, OUTPUTS, Heat
+from workflow.data.types import Array, Hosting
 from workflow.driver.checkpoints import resume
 from workflow.driver.launch import launch, load_plan
 from workflow.state.journal_reader import JournalTail
-from workflow.types import Array, Hosting
 
 BATCH, RATE, EVERY, STEPS_PER_SAMPLE = 32, 0.01, 5, 2
 KILL_EVERY = 20  # members

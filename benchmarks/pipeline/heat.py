@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from workflow.types import Box, Frame, Grid, Hosting, Series, Unit
+from workflow.data.types import Box, Frame, Grid, Hosting, Series, Unit
 
 CELLS, OUTPUTS, PERIOD = 16, 10, 4
 

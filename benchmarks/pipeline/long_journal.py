@@ -18,9 +18,9 @@ import billow
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from workflow.monitor.overview_reader import OverviewReader
-from workflow.page.reader import BATCH, CHARTS_FORMAT, PageReader
+from workflow.monitor.page.reader import BATCH, CHARTS_FORMAT, PageReader
 from workflow.state.journal import encode, read_journal, run_file
-from workflow.utils.processes import PYTHON
+from workflow.system.processes import PYTHON
 
 PERIOD = 200  # steps of the real run
 STEP_S = 0.0864  # a million in a day

@@ -25,18 +25,18 @@ import numpy as np
 
 import billow
 from benchmarks.common.rows import row, show, timed
+from workflow.data.types import Key
 from workflow.driver.launch import launch
 from workflow.monitor.overview_reader import read_overview
-from workflow.page.reader import PageReader
+from workflow.monitor.page.reader import PageReader
 from workflow.state.journal import STEP_EVENTS, Event, encode, read_journal, run_file
 from workflow.state.ledger import Ledger, LedgerTable, restore_ledger
-from workflow.types import Key
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 SHORT, REAL = 10_000, 200  # steps
 OPEN_PAGE = """
 import sys, time, pathlib
-from workflow.page.reader import PageReader
+from workflow.monitor.page.reader import PageReader
 reader = PageReader(pathlib.Path(sys.argv[1]))
 reader.start()
 while reader.news({})["reading"]:

@@ -24,11 +24,11 @@ import psutil
 import billow
 from benchmarks.common.rows import row, show
 from benchmarks.pipeline.simulated_nodes import STEP_S, SimulatedNodes
+from workflow.data.types import Array
 from workflow.driver.folder import make_run_folder
 from workflow.driver.launch import load_plan
 from workflow.driver.run import Run
 from workflow.runtime.executor import Executor
-from workflow.types import Array
 
 BATCH = 8
 ROUND = 200  # steps from one checkpoint to the next; the first round is not measured

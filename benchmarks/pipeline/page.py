@@ -93,7 +93,7 @@ def opened(folder: Path, events: int) -> tuple[float, float, float, float]:
     """Time until there is a curve, until all charts are there, the server's processor time until
     then [s], and its memory at most [MB]."""
     began = time.perf_counter()
-    command = [sys.executable, "-m", "workflow.cli", "watch", str(folder), "--page"]
+    command = [sys.executable, "-m", "workflow.commands.cli", "watch", str(folder), "--page"]
     with (
         subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server,
         ExitStack() as stack,

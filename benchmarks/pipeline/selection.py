@@ -10,9 +10,9 @@ from typing import Any
 
 from benchmarks.common.rows import row, show
 from transforms.select import Boxes
+from workflow.data.types import Box, StreamState
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.streams.sst.contact import Contact
-from workflow.types import Box, StreamState
 
 
 def selection_s(count: int) -> float:

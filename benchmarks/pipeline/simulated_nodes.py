@@ -29,9 +29,9 @@ from learners.peers.worker import Worker
 from workflow.averaging import step_table
 from workflow.averaging.blocks import Block, BlockReport, StepReport
 from workflow.averaging.schemes import GroupSpec
+from workflow.data.types import Array
 from workflow.runtime import ray_executor
 from workflow.runtime.executor import ActorFuture, ActorHandle
-from workflow.types import Array
 
 STEP_S = 0.1
 FIRST_NODE = ("transform-0", "window-0", "shard-0")

@@ -59,7 +59,7 @@ def run(*, quick: bool) -> list[dict[str, Any]]:
 def _run(folder: Path, overrides: list[str], config: Path = CONFIG) -> dict[str, Any]:
     """One `billow run`; its summary, with the wall time of the whole process."""
     began = time.monotonic()
-    command = [sys.executable, "-m", "workflow.cli", "run", str(config), *overrides]
+    command = [sys.executable, "-m", "workflow.commands.cli", "run", str(config), *overrides]
     done = subprocess.run(
         [*command, "--out", str(folder), "--plain"], cwd=ROOT, capture_output=True, text=True
     )

@@ -17,7 +17,7 @@ import numpy as np
 from benchmarks.simulators.voting import StepFaults, VirtualClock
 from workflow.averaging.plans import AllReducePlan, Hop, LinkCosts, after_round
 from workflow.averaging.strategies import Averaging
-from workflow.types import Array
+from workflow.data.types import Array
 
 SENDS_S = 0.02  # virtual seconds, on average, for a message over one link
 NOTICED_S = 0.1  # delay until a crash is detected

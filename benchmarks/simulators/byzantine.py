@@ -12,8 +12,8 @@ from typing import Protocol
 
 import numpy as np
 
-from workflow.plugin_protocols import Attack
-from workflow.types import Array
+from workflow.data.protocols import Attack
+from workflow.data.types import Array
 from workflow.votes.manifest import Manifest
 from workflow.votes.poll import majority
 

@@ -22,9 +22,9 @@ from benchmarks.simulators.byzantine import (
     WorkerTask,
 )
 from learners.reducers import mean
-from workflow.arrays.digests import digest_of
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
+from workflow.data.arrays.digests import digest_of
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 from workflow.votes.ballots import Ballot
 from workflow.votes.evidence import Evidence
 from workflow.votes.manifest import Manifest, MicroBatchSpec, assign_step, step_key

@@ -27,9 +27,9 @@ from producers.parallel import halo
 from producers.setup import Setup
 from producers.simulation import fill
 from producers.solver import pic
-from workflow.types import Hosting
-from workflow.utils import tcp
-from workflow.utils.tcp import Connection, MessageKind
+from workflow.data.types import Hosting
+from workflow.system import tcp
+from workflow.system.tcp import Connection, MessageKind
 
 TOKEN = "of a benchmark on 127.0.0.1"
 ROUND_TRIPS = 2000
@@ -109,7 +109,7 @@ def _joined(setup: Setup) -> Iterator[Setup]:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     before = os.environ.get("BILLOW_TOKEN")
     os.environ["BILLOW_TOKEN"] = TOKEN
-    command = [sys.executable, "-m", "workflow.cli", "join", address]
+    command = [sys.executable, "-m", "workflow.commands.cli", "join", address]
     host = subprocess.Popen(command, stdout=subprocess.DEVNULL)
     try:
         yield dataclasses.replace(setup, hosts=2, listen=address)

@@ -19,7 +19,7 @@ def main() -> None:
     from producers.khi import KelvinHelmholtz
     from producers.settings import Start
     from producers.solver import pic
-    from workflow.types import Hosting
+    from workflow.data.types import Hosting
 
     config = KelvinHelmholtz(
         first_step=options.warm_up,

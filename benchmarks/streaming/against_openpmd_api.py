@@ -21,10 +21,10 @@ import numpy as np
 import openpmd_api as io
 
 from workflow import streams
+from workflow.data.protocols import StreamReader
+from workflow.data.types import Array, Box, Frame, StreamState
 from workflow.errors import BillowError
-from workflow.plugin_protocols import StreamReader
 from workflow.streams.files.series import detect_engine
-from workflow.types import Array, Box, Frame, StreamState
 
 SCALAR = io.Mesh_Record_Component.SCALAR
 AXES = ("x", "y", "z")

@@ -26,7 +26,7 @@ from rich.table import Table
 
 from producers.flow import Motion, VortexFlow
 from workflow import streams
-from workflow.types import Dropped, Frame, Hosting, StreamState
+from workflow.data.types import Dropped, Frame, Hosting, StreamState
 
 ROOT = Path(__file__).parents[2]
 GB = 1e9

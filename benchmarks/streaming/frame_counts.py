@@ -17,7 +17,7 @@ from unittest.mock import patch
 import ray
 from ray._private.internal_api import node_stats
 
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.state.checkpoint import frame_locations, list_checkpoints, read_metadata

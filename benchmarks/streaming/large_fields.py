@@ -28,13 +28,13 @@ import yaml
 
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
+from workflow.commands.suggestion.config_text import ASSEMBLE, render_block
+from workflow.commands.suggestion.reach import Travel
+from workflow.commands.suggestion.suggest_fields import storage_settings
 from workflow.driver.planning.recipe import UNROLL
 from workflow.state.journal import read_journal
 from workflow.streams.adios.engine import adios2
-from workflow.suggestion.config_text import ASSEMBLE, render_block
-from workflow.suggestion.reach import Travel
-from workflow.suggestion.suggest_fields import storage_settings
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 HERE = "benchmarks.streaming.large_fields"
 OUTPUTS, WARM_UP, BOXES, PLANE = 40, 16, 8, (256, 256)

@@ -23,8 +23,8 @@ from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from benchmarks.streaming import rank_writer
 from workflow.state.journal import read_journal, run_file
-from workflow.utils.descendants import owning_descendants
-from workflow.utils.processes import PYTHON
+from workflow.system.process.descendants import owning_descendants
+from workflow.system.processes import PYTHON
 
 BILLOW = (*PYTHON, "-m", "billow")
 CASES = {  # the kind of output, and changes to the config

@@ -25,9 +25,9 @@ import numpy as np
 
 from benchmarks.common.rows import row, show, timed
 from workflow import streams
+from workflow.data.types import Box, Frame, Grid, Series, StreamState, Unit
 from workflow.streams.backpressure import Backpressure
 from workflow.streams.writers.spool import Spool
-from workflow.types import Box, Frame, Grid, Series, StreamState, Unit
 
 MIB = 2**20
 SIZES = (1, 16)  # [MiB] of an iteration

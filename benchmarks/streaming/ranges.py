@@ -27,11 +27,11 @@ import numpy as np
 from benchmarks.common.processes import ROOT
 from benchmarks.common.rows import row, show
 from workflow import streams
-from workflow.arrays.ranges import Draw, RangeSampling, select_ranges
 from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.config.loader import read_config
-from workflow.ensemble.members import single_producer
-from workflow.types import Array, Box, Frame, Grid, Hosting, Series, StreamState, Unit
+from workflow.data.arrays.ranges import Draw, RangeSampling, select_ranges
+from workflow.data.types import Array, Box, Frame, Grid, Hosting, Series, StreamState, Unit
+from workflow.ingest.ensemble.members import single_producer
 
 WANTED = 30_000  # electrons of a box: what the Artificial Scientist keeps of 166,000
 BOXES = (166_000, 1_660_000)  # electrons

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.streams.adios.engine import bindings
-from workflow.types import Array
-from workflow.utils.processes import PYTHON
+from workflow.system.processes import PYTHON
 
 STREAM, FILE = "live", "sample.bp"
 SIDE, PARTICLES = 128, 2**23

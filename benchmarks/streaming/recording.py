@@ -27,13 +27,13 @@ from benchmarks.common.rows import row, show
 from producers.khi import KelvinHelmholtz
 from workflow import streams
 from workflow.config.examples import EXAMPLES_FOLDER
+from workflow.data.types import Hosting
 from workflow.driver.source.recorder import Recorder
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import SNAPSHOT, Layout
 from workflow.streams.readers.copier import POLL_S, StreamCopier
 from workflow.streams.writers.adios import AdiosWriter
 from workflow.streams.writers.archive import ArchiveWriter
-from workflow.types import Hosting
 
 ROOT = Path(__file__).parents[2]
 REAL = EXAMPLES_FOLDER / "data" / "picongpu_khi2d_growth.bp5"

@@ -23,7 +23,7 @@ from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from workflow.streams.adios.engine import adios2, loopback
 from workflow.streams.sst.tuning import NoDelaySockets
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 SIDES = (32, 256)
 WARM_UP = 20
@@ -102,8 +102,8 @@ def trained_model(folder: Path, side: int) -> tuple[Path, float]:
     import torch
 
     import billow
-    from workflow.suggestion.inventory import take_inventory
-    from workflow.suggestion.suggest import suggest_config
+    from workflow.commands.suggestion.inventory import take_inventory
+    from workflow.commands.suggestion.suggest import suggest_config
 
     with adios2.Stream(str(folder / "train.bp"), "w") as stream:
         for step in range(8):

@@ -21,9 +21,9 @@ from safetensors.numpy import save
 
 from benchmarks.common.rows import row, show
 from workflow import streams
+from workflow.data.types import Box, Frame, Grid, Key, Series, Unit
 from workflow.state.ledger import Ledger, LedgerTable
 from workflow.streams.status import OVER
-from workflow.types import Box, Frame, Grid, Key, Series, Unit
 
 BOXES = (1_000, 10_000)
 ACROSS, CELLS, PARTICLES = 50, 4, 16  # boxes along x; cells per axis and particles of a box

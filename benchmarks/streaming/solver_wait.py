@@ -20,7 +20,7 @@ import billow
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from benchmarks.streaming import rank_writer
-from workflow.utils.processes import PYTHON
+from workflow.system.processes import PYTHON
 
 BATCH = 8
 CALLBACK_S = 10.0

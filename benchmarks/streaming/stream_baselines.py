@@ -27,7 +27,7 @@ import numpy as np
 
 from benchmarks.streaming.stream_case import LEARNT, PARTICLES, Repeated
 from workflow import streams
-from workflow.types import Array, Frame, Hosting, StreamState
+from workflow.data.types import Array, Frame, Hosting, StreamState
 
 SETTINGS = ("bp5", "selected", "prompt", "kept", "placed")
 MODULE = "benchmarks.streaming.stream_baselines"

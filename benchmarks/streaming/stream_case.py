@@ -16,8 +16,8 @@ from typing import Any
 import numpy as np
 
 from producers import units
-from workflow.arrays.digests import digest_of_weights
-from workflow.types import Array, Box, Frame, Grid, Hosting, Series
+from workflow.data.arrays.digests import digest_of_weights
+from workflow.data.types import Array, Box, Frame, Grid, Hosting, Series
 
 SPECIES = {"e": -1.0, "i": 1.0}  # and their charge
 PAIR_BYTES = 88

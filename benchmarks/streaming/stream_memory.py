@@ -22,9 +22,9 @@ import numpy as np
 from benchmarks.common.processes import ROOT, call
 from benchmarks.streaming.stream_case import Repeated
 from workflow import streams
+from workflow.data.types import Frame, StreamState
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.streams.sst.contact import Contact
-from workflow.types import Frame, StreamState
 
 SMALL_MB, SMALL_STEPS = 0.1, 20
 

@@ -19,7 +19,7 @@ import numpy as np
 import billow
 from benchmarks.common.rows import row, show
 from benchmarks.streaming import frame_counts, large_fields
-from workflow.drill.network import Network, why_unavailable
+from workflow.commands.drill.network import Network, why_unavailable
 from workflow.errors import ConfigError
 from workflow.state.journal import read_journal
 

@@ -17,8 +17,8 @@ from benchmarks.common.rows import row, show
 from transforms.phase_space import ELECTRON_MASS, PhaseSpace
 from transforms.subsample import Subsample
 from workflow import streams
+from workflow.data.types import MOMENTUM, Box, Frame, Grid, Sample, Series, Unit
 from workflow.ingest import chain as chains
-from workflow.types import MOMENTUM, Box, Frame, Grid, Sample, Series, Unit
 
 REPEATS = 3
 

@@ -20,7 +20,7 @@ import numpy as np
 
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show, timed
-from workflow.utils.processes import PYTHON
+from workflow.system.processes import PYTHON
 
 # Cells per side, and seconds between outputs.
 CASES = {"8 KiB": (32, 0.005), "32 MiB": (2048, 0.15), "32 MiB, unpaced": (2048, 0.0)}

@@ -17,7 +17,7 @@ def ddp_worker(
     import torch
     from torch import distributed
 
-    from workflow import plugins
+    from workflow.data import plugins
 
     torch.set_num_threads(1)
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"

@@ -16,11 +16,11 @@ from typing import Any
 import numpy as np
 
 from benchmarks.common.rows import row
-from workflow import plugins
 from workflow.averaging.blocks import Block, Checks, Contribution
 from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import GroupSpec
-from workflow.types import Batch
+from workflow.data import plugins
+from workflow.data.types import Batch
 
 RANKS = (0, 1)
 BATCH_SIZE = 8

@@ -18,7 +18,7 @@ from typing import Any
 
 from benchmarks.common.rows import row, show
 from benchmarks.training import whole_job
-from workflow.drill.network import Network, address, why_unavailable
+from workflow.commands.drill.network import Network, address, why_unavailable
 from workflow.errors import ConfigError
 from workflow.state.journal import read_journal
 

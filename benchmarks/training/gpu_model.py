@@ -42,7 +42,7 @@ from learners.unet import UNet
 from workflow.averaging.blocks import Block, Checks, Contribution
 from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
-from workflow.types import Batch
+from workflow.data.types import Batch
 
 RANKS = (8, 64, 512)
 ROBUST_DRIVER_RANKS = 64  # two cores cannot simulate the batches of many more under a robust rule

@@ -27,7 +27,7 @@ from benchmarks.common.processes import ROOT
 from benchmarks.common.rows import row, show
 from benchmarks.training.whole_job import step_ms, update_times
 from learners.optimizers import Adam
-from workflow.types import Array
+from workflow.data.types import Array
 
 HERE = "benchmarks.training.one_gpu"
 PASS_S = 0.005

@@ -36,8 +36,8 @@ from learners.state import checksum
 from workflow.averaging.blocks import Block, Checks, Contribution, StepReport
 from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import NCCL, GroupSpec
+from workflow.data.types import Batch
 from workflow.streams.sst.tuning import keep_freed_memory
-from workflow.types import Batch
 
 VALUES = 10**8  # of a gradient
 CHECKS = Checks(weights=True, gradients=True, accepted_norm=np.inf)

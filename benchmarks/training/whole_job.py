@@ -32,8 +32,8 @@ from torch import Tensor, nn
 import billow
 from benchmarks.common.processes import ROOT
 from benchmarks.common.rows import row, show, timed
+from workflow.data.types import Array
 from workflow.state.journal import read_journal
-from workflow.types import Array
 
 HERE = "benchmarks.training.whole_job"
 WARM_UP = 20  # steps

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from workflow.data.plugins import MAX_SIZE, at_most
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SIZE, at_most
 
 START = 0.5  # initial scale of the template, in standard deviations of the data
 

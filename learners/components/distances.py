@@ -19,8 +19,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from workflow.data.plugins import MAX_SIZE, at_most
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_SIZE, at_most
 
 
 class CloudDistance(Protocol):

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.nn.parameter import UninitializedBuffer, is_lazy
 
 from learners.components.legendre import state_matrices
-from workflow.types import Array
-from workflow.windows.rollout import library_of
+from workflow.data.types import Array
+from workflow.data.windows.rollout import library_of
 
 CHANNELS = "billow_channels"  # a buffer of the network, whose length is that of the target
 FORGOTTEN = 1e-4  # the most that remains of the memory from before a sample's first frame

@@ -13,11 +13,11 @@ import numpy as np
 import torch
 
 from learners.data.prefetch import has_nan, prefetcher
-from workflow.abilities.ragged import is_ragged
-from workflow.arrays.stored import any_stored
-from workflow.process.recipes import BatchRecipe, RawSamples, arrays_of
-from workflow.types import Array, Batch
-from workflow.utils.processes import run_in_background
+from workflow.data.abilities.ragged import is_ragged
+from workflow.data.arrays.stored import any_stored
+from workflow.data.recipes import BatchRecipe, RawSamples, arrays_of
+from workflow.data.types import Array, Batch
+from workflow.system.processes import run_in_background
 
 MIN_AHEAD_BYTES = 2**18  # a smaller batch is prepared in less time than a thread takes to wake
 MAX_AHEAD_BYTES = 2**28  # on the CPU, preparing a larger batch early is not worth its memory

@@ -12,10 +12,10 @@ from torch.utils._pytree import tree_map
 
 from learners.data.batches import GatheredArray
 from learners.data.prefetch import DeviceCopy
-from workflow.abilities.model_abilities import ModelAttributes
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.types import Array
+from workflow.data.windows.steps import INPUT, TARGET
 from workflow.errors import DataError
-from workflow.types import Array
-from workflow.windows.steps import INPUT, TARGET
 
 VALID = ":valid"  # ends the name of a Boolean tensor that marks the valid cells of another
 

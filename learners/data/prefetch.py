@@ -10,10 +10,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from workflow.abilities.context_arrays import without_context
-from workflow.arrays.stored import count_non_finite, is_stored
-from workflow.process.recipes import BatchRecipe, RawSamples, arrays_of
-from workflow.types import Array, Batch
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.arrays.stored import count_non_finite, is_stored
+from workflow.data.recipes import BatchRecipe, RawSamples, arrays_of
+from workflow.data.types import Array, Batch
 
 
 @dataclass(frozen=True)

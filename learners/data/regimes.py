@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 GOLDEN = (math.sqrt(5) - 1) / 2
 UNKNOWN = 0  # the index of the octave of NaN

@@ -1,4 +1,4 @@
-"""The rims of a batch of patches in a model; see `workflow.abilities.patches`."""
+"""The rims of a batch of patches in a model; see `workflow.data.abilities.patches`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from workflow.abilities.network_traits import declared_by
-from workflow.abilities.patches import RIM, inside_rim
+from workflow.data.abilities.network_traits import declared_by
+from workflow.data.abilities.patches import RIM, inside_rim
 
 
 def patch_keywords(arrays: Mapping[str, Tensor], network: nn.Module) -> dict[str, list[bool]]:

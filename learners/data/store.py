@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.ragged import combine, join
-from workflow.arrays import stored
-from workflow.types import Array
+from workflow.data.abilities.ragged import combine, join
+from workflow.data.arrays import stored
+from workflow.data.types import Array
 
 FIRST_BYTES = 2**28  # of address space that a store without a limit reserves at first
 FIRST_SLOTS = 2**20
@@ -120,11 +120,11 @@ class SampleStore:
 
 
 class ReferenceStore:
-    """Samples by slot. Their large arrays stay in the object store; see `workflow.arrays.stored`.
+    """Samples by slot. Their large arrays stay in the object store; see `workflow.data.arrays.stored`.
 
     Args:
         shapes: Shape of each array of one sample.
-        ragged: Whether the shapes and types may differ; see `workflow.abilities.ragged`.
+        ragged: Whether the shapes and types may differ; see `workflow.data.abilities.ragged`.
     """
 
     def __init__(self, shapes: Mapping[str, tuple[int, ...]], *, ragged: bool = False) -> None:

@@ -8,17 +8,24 @@ import torch
 from torch import Tensor
 
 from learners.data.inputs import VALID
-from workflow.abilities.context_arrays import EDGE_LENGTH, MEAN, SEEDS, STD, STEP, UNROLLED_STEP
-from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, MESH, TARGET
+from workflow.data.abilities.context_arrays import (
+    EDGE_LENGTH,
+    MEAN,
+    SEEDS,
+    STD,
+    STEP,
+    UNROLLED_STEP,
+)
+from workflow.data.windows.rollout import latest_frame
+from workflow.data.windows.steps import INPUT, MESH, TARGET
 
 OF_MESH = (*MESH, *(name + VALID for name in MESH), SEEDS, EDGE_LENGTH)
 
 
 class TrainingRollout:
-    """The differentiable counterpart of `workflow.windows.rollout.Rollout`.
+    """The differentiable counterpart of `workflow.data.windows.rollout.Rollout`.
 
-    Invalid cells are 0 here, and have a mask. `workflow.windows.steps` describes the arrays.
+    Invalid cells are 0 here, and have a mask. `workflow.data.windows.steps` describes the arrays.
 
     Attributes:
         steps: The number of steps of each sample.

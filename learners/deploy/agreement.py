@@ -11,14 +11,14 @@ from typing import Protocol
 import numpy as np
 
 from learners.deploy.measurement import Runner
-from learners.deploy.physical import Batch, run_torch
 from learners.inference.methods import Output
+from learners.inference.physical import Batch, run_torch
+from learners.inference.surrogate import Surrogate
 from learners.inference.swapped_axes import swapped_grids
-from learners.surrogate import Surrogate
-from workflow.abilities.model_abilities import ModelAttributes
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.types import Array
+from workflow.data.windows.steps import EDGES
 from workflow.errors import ConfigError
-from workflow.types import Array
-from workflow.windows.steps import EDGES
 
 TOLERANCE = 1e-3  # rms difference of a sample from torch, relative to the normalised outputs
 CHECKED_SAMPLES = 11

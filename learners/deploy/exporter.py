@@ -13,9 +13,7 @@ import numpy as np
 
 from learners.deploy import torchscript
 from learners.deploy.agreement import check, free_grids
-from learners.deploy.encodings import Encoded, Encoding, with_encoded
 from learners.deploy.measurement import ERROR, LOSS, SIZE, Version, compare
-from learners.deploy.physical import Batch, run_torch
 from learners.deploy.reconstruction import (
     ROUNDS,
     Part,
@@ -31,17 +29,19 @@ from learners.deploy.safetensors_file import (
     write_file,
 )
 from learners.inference.blocks import every_kth, find_blocks, remove_blocks
+from learners.inference.encodings import Encoded, Encoding, with_encoded
 from learners.inference.loading import array_dtype, assemble
 from learners.inference.methods import NOISE, choose_methods, noise_size
 from learners.inference.model_file import EXAMPLE, require_onnx, serialise
+from learners.inference.physical import Batch, run_torch
 from learners.inference.self_check import record
+from learners.inference.surrogate import Surrogate
 from learners.networks import without_autocast
 from learners.state.snapshots import WEIGHTS, copy_weights
-from learners.surrogate import Surrogate
-from workflow.abilities.context_arrays import context_of
+from workflow.data.abilities.context_arrays import context_of
+from workflow.data.protocols import SELF_CHECK
+from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
-from workflow.plugin_protocols import SELF_CHECK
-from workflow.types import Array
 
 if TYPE_CHECKING:  # ONNX is an extra
     from learners.deploy.onnx_graph import Graph
@@ -63,7 +63,7 @@ class Exporter:
         about: Its header.
         replayed: The arrays of each calibration sample.
         held_out: The arrays of each validation sample.
-        options: A `workflow.evaluation.export.ExportOptions` with its format set.
+        options: A `workflow.commands.evaluation.export.ExportOptions` with its format set.
         loss: Returns the validation loss of a version of the model, as its run computes it.
 
     Attributes:
@@ -318,7 +318,8 @@ class _File:
             self.about["torchscript"] = {"inputs": graph.inputs, "outputs": graph.outputs}
             self.content = graph.serialise(public_header(self.about))
             return
-        from learners.deploy import onnx_file, onnx_kernels
+        from learners.deploy import onnx_kernels
+        from learners.inference import onnx_file
 
         self.about["onnx"] = {"inputs": graph.inputs, "outputs": graph.outputs}
         examples = {k: a for k, a in arrays.items() if k.startswith(EXAMPLE)}

@@ -12,12 +12,12 @@ import numpy as np
 import torch
 
 from learners.components.distances import Sliced
-from learners.deploy.physical import Batch, needed_arrays, run_torch
 from learners.inference.methods import Output
-from learners.surrogate import Surrogate
-from workflow.abilities.model_abilities import Draws, ModelAttributes, supports
-from workflow.abilities.patches import RIM, inside_rim
-from workflow.types import Array
+from learners.inference.physical import Batch, needed_arrays, run_torch
+from learners.inference.surrogate import Surrogate
+from workflow.data.abilities.model_abilities import Draws, ModelAttributes, supports
+from workflow.data.abilities.patches import RIM, inside_rim
+from workflow.data.types import Array
 
 Runner = Callable[[Batch], dict[Output, Array]]
 TIMING_S, REPEATS = 1.0, (3, 30)  # per batch size: the time budget, and the fewest and most calls

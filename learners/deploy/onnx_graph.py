@@ -21,22 +21,22 @@ from torch.fx.experimental.symbolic_shapes import is_concrete_int
 
 from learners.deploy.agreement import CHECKED_SAMPLES, TOLERANCE, check, grid_limits
 from learners.deploy.complex_ops import real_arithmetic
-from learners.deploy.encodings import describe_layer
 from learners.deploy.measurement import Runner
 from learners.deploy.nearest import ExactNearest
-from learners.deploy.onnx_file import open_session
 from learners.deploy.onnx_guards import add_guards
 from learners.deploy.onnx_kernels import prune
-from learners.deploy.onnx_scatter import remove_races
-from learners.deploy.physical import PhysicalModule, needed_inputs
 from learners.deploy.traced_outputs import output_names, repeatable_outputs
+from learners.inference.encodings import describe_layer
 from learners.inference.function import Results, Tensors
 from learners.inference.methods import Output
+from learners.inference.onnx_file import open_session
+from learners.inference.onnx_scatter import remove_races
+from learners.inference.physical import PhysicalModule, needed_inputs
+from learners.inference.surrogate import Surrogate
 from learners.state.snapshots import WEIGHTS
-from learners.surrogate import Surrogate
+from workflow.data.plugins import shorten
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugins import shorten
-from workflow.types import Array
 
 OPSET = 20
 MAX_BOUND = 1024

@@ -18,7 +18,7 @@ import numpy as np
 import onnx
 from onnx import TensorProto, helper, numpy_helper
 
-from learners.deploy.encodings import ENCODED, FACTORS, Encoded, with_encoded
+from learners.inference.encodings import ENCODED, FACTORS, Encoded, with_encoded
 from learners.state.snapshots import WEIGHTS
 
 MIN_WIDTH = 48  # in narrower layers, quantizing the input costs more time than it saves

@@ -22,13 +22,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
-from learners.deploy.encodings import Encoded, Encoding
+from learners.inference.encodings import Encoded, Encoding
 from learners.inference.loading import assemble
 from learners.inference.methods import call_methods, declared_methods
+from learners.inference.surrogate import Surrogate
 from learners.networks import infer, seeded_rng
 from learners.state.snapshots import WEIGHTS
-from learners.surrogate import Surrogate
-from workflow.types import Array
+from workflow.data.types import Array
 
 ROUNDS = 4
 MEMORY_BYTES = 2**30  # for the activations that all parts keep

@@ -17,13 +17,13 @@ from learners.inference.model_file import (
     serialise,
 )
 from learners.inference.self_check import difference, verify_weights
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.types import Array
 from workflow.errors import ConfigError
 from workflow.state import plugin_code
-from workflow.types import Array
-from workflow.utils.credentials import hide_credentials, hide_in_text
-from workflow.utils.files import check_new_path, replacing
-from workflow.utils.tracebacks import describe_error
+from workflow.system.credentials import hide_credentials, hide_in_text
+from workflow.system.files import check_new_path, replacing
+from workflow.system.tracebacks import describe_error
 
 EXAMPLE_BYTES = 2**21  # that they may take in a file, or as much as the weights
 

@@ -16,7 +16,7 @@ from learners.inference.blocks import (
 )
 from learners.networks import loss_terms
 from learners.protocols import Model
-from workflow.abilities.model_abilities import wants_context
+from workflow.data.abilities.model_abilities import wants_context
 from workflow.errors import ConfigError
 
 FOUND = "billow_blocks"  # attribute of a network in training that caches its blocks

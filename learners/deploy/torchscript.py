@@ -21,13 +21,13 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from learners.deploy.agreement import TOLERANCE, GridLimits, check, grid_limits
 from learners.deploy.measurement import Runner
-from learners.deploy.physical import Batch, PhysicalModule, as_module
 from learners.deploy.traced_outputs import output_names, repeatable_outputs
 from learners.inference.methods import Output
-from learners.surrogate import Surrogate
+from learners.inference.physical import Batch, PhysicalModule, as_module
+from learners.inference.surrogate import Surrogate
+from workflow.data.plugins import shorten
+from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import shorten
-from workflow.types import Array
 
 KIND = "TorchScript"
 FORMAT = "billow torchscript 1"

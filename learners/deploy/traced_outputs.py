@@ -9,10 +9,10 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from learners.deploy.encodings import describe_layer
-from learners.deploy.physical import Batch, are_same, run_torch
+from learners.inference.encodings import describe_layer
 from learners.inference.methods import Output
-from learners.surrogate import Surrogate
+from learners.inference.physical import Batch, are_same, run_torch
+from learners.inference.surrogate import Surrogate
 from workflow.errors import ConfigError
 
 

@@ -12,7 +12,8 @@ from collections.abc import Mapping, Sequence
 import numpy as np
 
 from learners.evaluation.predictors import Prediction, Predictor, Scaler
-from workflow.abilities.transform_abilities import Reflects
+from workflow.data.abilities.transform_abilities import Reflects
+from workflow.data.types import Array, Key, Sample
 from workflow.scoring import lookup
 from workflow.scoring.scores import (
     BOX_MEAN,
@@ -20,7 +21,6 @@ from workflow.scoring.scores import (
     gaussian_quantiles,
     nearest,
 )
-from workflow.types import Array, Key, Sample
 
 LEVELS = 32  # quantiles of each column of a cloud
 GAUSSIAN_POINTS = 256

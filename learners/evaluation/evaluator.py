@@ -42,13 +42,13 @@ from learners.evaluation.results import (
     scored_columns,
     with_column_names,
 )
-from workflow.abilities.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
-from workflow.abilities.transform_abilities import Reflects
-from workflow.contract.cloud_columns import MOMENTA, CloudColumns
-from workflow.plugin_protocols import Normaliser
+from workflow.data.abilities.model_abilities import Encodes, ModelAttributes, Reconstructs, supports
+from workflow.data.abilities.transform_abilities import Reflects
+from workflow.data.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.data.protocols import Normaliser
+from workflow.data.types import Array, Key, Sample, SpectrumAxis
 from workflow.scoring.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
-from workflow.types import Array, Key, Sample, SpectrumAxis
-from workflow.utils.csv_cells import write_table
+from workflow.system.csv_cells import write_table
 
 WINDOWS = 5  # number of simulation-time windows
 ALL = "all"

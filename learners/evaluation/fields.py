@@ -12,11 +12,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from learners.inference.surrogate import Surrogate
 from learners.networks import load_network
-from learners.surrogate import Surrogate
-from workflow.abilities.context_arrays import context_of
-from workflow.arrays import locality
-from workflow.contract import DataContract
+from workflow.data.abilities.context_arrays import context_of
+from workflow.data.arrays import locality
+from workflow.data.contract import DataContract
+from workflow.data.types import Array
+from workflow.data.windows.rollout import latest_frame, masked_like
+from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.errors import DataError
 from workflow.scoring.drift_and_power import DriftAndPower, table_lines
 from workflow.scoring.estimates import estimates_of, is_no_estimate
@@ -35,11 +38,8 @@ from workflow.scoring.member_scores import Origin, by_member, varied_parameters
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import RolloutEvaluator
 from workflow.scoring.scores import verdict
-from workflow.types import Array
-from workflow.utils.csv_cells import write_table
-from workflow.utils.tracebacks import describe_error
-from workflow.windows.rollout import latest_frame, masked_like
-from workflow.windows.steps import INPUT, POSITIONS
+from workflow.system.csv_cells import write_table
+from workflow.system.tracebacks import describe_error
 
 Arrays = Mapping[str, Array]
 SHOWN_STEPS = 8

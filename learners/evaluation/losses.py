@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
+from learners.evaluation.batches import mean_losses
+from learners.inference.surrogate import Surrogate
 from learners.networks import model_tensors, seeded_rng
-from learners.replica.evaluation import mean_losses
-from learners.surrogate import Surrogate
-from workflow.abilities import ragged
-from workflow.types import Array
+from workflow.data.abilities import ragged
+from workflow.data.types import Array
 
 
 def evaluate_windows(

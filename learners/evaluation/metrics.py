@@ -10,8 +10,8 @@ import numpy as np
 import torch
 
 from learners.components.distances import Chamfer, shared_quantiles
+from workflow.data.types import Array
 from workflow.scoring.scores import MIXED, counter_fraction, crps
-from workflow.types import Array
 
 CENTRAL = 0.8  # probability mass of the central interval used for coverage and width
 STILL = 0.1  # a mean flow below this fraction of the RMS momentum has no direction

@@ -10,10 +10,10 @@ import numpy as np
 
 from learners.evaluation.regions import region_sort_key
 from learners.evaluation.results import COLUMNS, BoxResult, Headings, Row, own_iteration
-from workflow.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.data.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.data.types import Array
 from workflow.monitor.previews.vortex_map import vortex_map
 from workflow.monitor.thumbnails import axis_width
-from workflow.types import Array
 
 LATE = 2 / 3  # plot clouds after this fraction of the run; little happens earlier
 BINS = 80

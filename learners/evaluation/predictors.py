@@ -14,7 +14,7 @@ import torch
 
 from learners.data.inputs import without_cloud
 from learners.networks import for_inference, load_network, on_available_device
-from workflow.abilities.model_abilities import (
+from workflow.data.abilities.model_abilities import (
     Draws,
     ModelAttributes,
     Predicts,
@@ -22,9 +22,9 @@ from workflow.abilities.model_abilities import (
     predicts_cloud,
     supports,
 )
+from workflow.data.protocols import Normaliser
+from workflow.data.types import Array, Sample
 from workflow.errors import ConfigError, DataError
-from workflow.plugin_protocols import Normaliser
-from workflow.types import Array, Sample
 
 DECODED = "its autoencoder"  # this predictor receives the true cloud as input
 

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from learners.evaluation import metrics
-from workflow.contract.cloud_columns import MOMENTA, CloudColumns
-from workflow.types import Array, Sample
+from workflow.data.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.data.types import Array, Sample
 
 Row = dict[str, Any]
 Headings = Mapping[str, tuple[str, str]]  # metric -> (heading, format)

@@ -10,10 +10,10 @@ import torch
 from torch import Tensor
 
 from learners.inference.rollout import NEXT_STEP, input_frames
-from workflow.contract import DataContract
+from workflow.data.contract import DataContract
+from workflow.data.windows.rollout import latest_frame
+from workflow.data.windows.steps import INPUT, PRESCRIBED, TARGET
 from workflow.errors import DataError
-from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, PRESCRIBED, TARGET
 
 
 class _Condition(NamedTuple):

@@ -16,15 +16,17 @@ from learners.inference.model_file import (
 from learners.inference.rollout import input_frames
 from learners.inference.trust import RAGGED
 from transforms.fields import autoregressive_stage
-from workflow import plugins
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import context_of
-from workflow.abilities.transform_abilities import DescribesUnits, supports
-from workflow.arrays.digests import digest_of_weights
-from workflow.arrays.stored import is_intact
-from workflow.contract import extremes
+from workflow.data import plugins
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import context_of
+from workflow.data.abilities.transform_abilities import DescribesUnits, supports
+from workflow.data.arrays.digests import digest_of_weights
+from workflow.data.arrays.stored import is_intact
+from workflow.data.contract import extremes
+from workflow.data.protocols import SELF_CHECK
+from workflow.data.types import Array
+from workflow.data.windows.steps import single_step
 from workflow.migrations.stored_text import keep_stored_text
-from workflow.plugin_protocols import SELF_CHECK
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     best_or_all,
@@ -33,9 +35,7 @@ from workflow.state.checkpoint import (
     read_newest_valid,
 )
 from workflow.state.source_facts import resume_arrays, source_facts, stored_extremes
-from workflow.types import Array
-from workflow.utils.prefixes import under
-from workflow.windows.steps import single_step
+from workflow.system.prefixes import under
 
 EXAMPLES = 4  # validation samples exported with the weights
 HELD_OUT = "held_out/data/"  # key prefix in a checkpoint

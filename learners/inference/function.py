@@ -27,12 +27,12 @@ from learners.inference.parameters import Named, ParameterInputs
 from learners.inference.rollout import input_frames
 from learners.inference.trained import TrainedModel
 from learners.networks import infer
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import without_context
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.types import Array
+from workflow.data.windows.rollout import latest_frame
+from workflow.data.windows.steps import INPUT, TARGET
 from workflow.errors import DataError
-from workflow.types import Array
-from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, TARGET
 
 Tensors = Mapping[str, Tensor]
 Results = dict[Output, Tensor]

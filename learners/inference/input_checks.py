@@ -16,11 +16,11 @@ from learners.inference.novelty import TOPIC, NoveltyCheck
 from learners.inference.parameters import ParameterInputs
 from learners.inference.swapped_axes import swapped_grids
 from learners.inference.trained import TrainedModel
-from workflow.abilities.context_arrays import without_context
-from workflow.contract import DataContract, Difference
-from workflow.contract.comparison import describe_mesh, mesh_differences
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.contract import DataContract, Difference
+from workflow.data.contract.comparison import describe_mesh, mesh_differences
+from workflow.data.windows.steps import EDGES, INPUT, POSITIONS
 from workflow.errors import DataError
-from workflow.windows.steps import EDGES, INPUT, POSITIONS
 
 log = logging.getLogger(__name__)
 

@@ -14,11 +14,11 @@ from typing import Any, TypeVar
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
-from learners.deploy.encodings import decode_weights
 from learners.inference.blocks import remove_blocks
 from learners.inference.checkpoint_contents import (
     contents,
 )
+from learners.inference.encodings import decode_weights
 from learners.inference.model_file import (
     CHECKSUM,
     EXAMPLE,
@@ -28,26 +28,26 @@ from learners.inference.model_file import (
     require_onnx,
 )
 from learners.inference.self_check import verify_model
+from learners.inference.surrogate import Surrogate
 from learners.inference.trained import physical_dtype
 from learners.inference.trust import trusting
 from learners.networks import (
     Device,
     load_network,
 )
-from learners.surrogate import Surrogate
-from workflow import plugins
-from workflow.arrays.digests import digest_of
+from workflow.data import plugins
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Array
 from workflow.errors import CheckpointError
-from workflow.guest import as_guest
 from workflow.migrations.metadata import current_header
 from workflow.migrations.stored_text import keep_stored_text
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     list_checkpoints,
 )
-from workflow.types import Array
-from workflow.utils.commands import billow_command
-from workflow.utils.prefixes import under
+from workflow.system.commands import billow_command
+from workflow.system.guest import as_guest
+from workflow.system.prefixes import under
 
 log = logging.getLogger(__name__)
 
@@ -147,7 +147,7 @@ def load_checked(
 
     if graph is None:
         return build()
-    from learners.deploy.onnx_file import OnnxSurrogate
+    from learners.inference.onnx_file import OnnxSurrogate
 
     return OnnxSurrogate(
         graph,
@@ -221,7 +221,7 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
             )
         if start[:1] == b"\x08" and start[8:] != b"{":  # ONNX's version field, not a JSON length
             require_onnx()
-            from learners.deploy.onnx_file import parse
+            from learners.inference.onnx_file import parse
 
             graph = path.read_bytes()
             arrays, header = parse(path, graph)

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from learners.networks import infer
-from workflow.abilities.model_abilities import (
+from workflow.data.abilities.model_abilities import (
     Draws,
     Encodes,
     ModelAttributes,

@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 from safetensors.numpy import save
 
-from workflow.arrays.digests import digest_of
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
-from workflow.utils.install import install_command
+from workflow.system.install import install_command
 
 FORMAT = "billow surrogate 1"
 CHECKSUM = "checksum 1"  # key of the metadata, if the file has one

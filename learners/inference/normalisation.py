@@ -9,8 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from learners.inference.trained import TrainedModel
+from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
-from workflow.types import Array
 
 CLIP_ROWS = 16  # RunningNormaliser clips outliers only in samples of at least this many rows
 PROBE = 2.0**20  # a normalised value so large that the mean does not round away the slope

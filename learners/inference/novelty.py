@@ -9,10 +9,10 @@ import numpy as np
 from learners.inference.fill_values import without_fills
 from learners.inference.rollout import input_frames
 from learners.inference.trained import TrainedModel
-from workflow.contract import Difference, extremes
+from workflow.data.contract import Difference, extremes
+from workflow.data.types import Array
+from workflow.data.windows.steps import INPUT, TARGET
 from workflow.errors import CheckpointError
-from workflow.types import Array
-from workflow.windows.steps import INPUT, TARGET
 
 USUAL_NOVELTY = 2.0  # standard deviations of the training data that are no anomaly
 FAR_NOVELTY = 4.0  # from which a call warns

@@ -11,10 +11,10 @@ import torch
 from torch import Tensor
 
 from learners.inference.fill_values import as_tensor
-from workflow.contract import DataContract
-from workflow.contract.ranges import RangeCheck
+from workflow.data.contract import DataContract
+from workflow.data.contract.ranges import RangeCheck
+from workflow.data.windows.steps import TARGET
 from workflow.errors import DataError
-from workflow.windows.steps import TARGET
 
 log = logging.getLogger(__name__)
 

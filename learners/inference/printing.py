@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from learners.inference.trained import TrainedModel
-from workflow.plugins import shorten
+from workflow.data.plugins import shorten
 
 WIDTH = 100  # of a line
 

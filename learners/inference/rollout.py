@@ -12,10 +12,10 @@ from torch import Tensor
 from learners.components.field_memory import RecurrentMemory
 from learners.inference.fill_values import as_tensor, tensor_without_fills
 from learners.inference.parameters import ParameterInputs, device_of
-from workflow.contract.description import DataContract, Interval
+from workflow.data.contract.description import DataContract, Interval
+from workflow.data.windows.rollout import Rollout
+from workflow.data.windows.steps import INPUT, MESH, POSITIONS, TARGET
 from workflow.errors import DataError
-from workflow.windows.rollout import Rollout
-from workflow.windows.steps import INPUT, MESH, POSITIONS, TARGET
 
 NEXT_STEP = "transforms.fields:NextStep"
 

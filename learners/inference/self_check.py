@@ -31,16 +31,16 @@ from learners.networks import (
 )
 from learners.state.snapshots import with_weights
 from learners.supervised import Supervised
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import without_context
-from workflow.abilities.model_abilities import Predicts, supports
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.model_abilities import Predicts, supports
+from workflow.data.module_copy import copy_network
+from workflow.data.protocols import SELF_CHECK
+from workflow.data.types import Array
 from workflow.errors import ChangedCode, CheckpointError
-from workflow.plugin_protocols import SELF_CHECK
 from workflow.state import plugin_code
 from workflow.streams.global_state import GlobalState
-from workflow.types import Array
-from workflow.utils.module_copy import copy_network
-from workflow.utils.tracebacks import describe_error
+from workflow.system.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 

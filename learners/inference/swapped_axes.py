@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from itertools import permutations
 
-from workflow.contract import DataContract
+from workflow.data.contract import DataContract
 
 Grid = tuple[int, ...]
 

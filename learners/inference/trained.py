@@ -1,4 +1,4 @@
-"""The parts of a trained model, as the modules below `learners.surrogate` see them."""
+"""The parts of a trained model, as the modules below `learners.inference.surrogate` see them."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from workflow.abilities.model_abilities import ChoosesPrecision
-from workflow.abilities.transform_abilities import supports
-from workflow.contract import DataContract
-from workflow.types import Array
+from workflow.data.abilities.model_abilities import ChoosesPrecision
+from workflow.data.abilities.transform_abilities import supports
+from workflow.data.contract import DataContract
+from workflow.data.types import Array
 
 
 class TrainedModel(Protocol):

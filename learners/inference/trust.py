@@ -13,13 +13,15 @@ from typing import Any
 
 from torch import nn
 
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.saved_objects import is_saved
 from workflow.errors import UntrustedCode
-from workflow.utils.commands import spelled
-from workflow.utils.saved_objects import is_saved
+from workflow.system.commands import spelled
 
 OURS = ("learners", "transforms")
-RAGGED = "workflow.abilities.ragged:Ragged"  # a stage without fields, which a run adds by itself
+RAGGED = (
+    "workflow.data.abilities.ragged:Ragged"  # a stage without fields, which a run adds by itself
+)
 TORCH = ("torch.nn", "torch.nn.functional")
 ACTIVATIONS = ("elu", "gelu", "leaky_relu", "relu", "sigmoid", "silu", "softplus", "tanh")
 

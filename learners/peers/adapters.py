@@ -18,7 +18,7 @@ from learners.peers.overlap import GradientCopier, Ready
 from learners.runtime.devices import describe_device
 from learners.state.buffers import same_values
 from workflow.averaging.blocks import GradientShape
-from workflow.types import Batch, Update
+from workflow.data.types import Batch, Update
 
 REPEATS = 3  # gradients of one batch that are compared before exact votes
 

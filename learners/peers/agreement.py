@@ -8,9 +8,9 @@ import numpy as np
 import torch
 
 from learners.peers.transport import ExchangeFailed, Exchanges, Messages, Routes, Transport
-from workflow.arrays.digests import DIGEST_BYTES
 from workflow.averaging.blocks import Claim, Contribution, Fault, FaultKind, StepReport
-from workflow.types import Array
+from workflow.data.arrays.digests import DIGEST_BYTES
+from workflow.data.types import Array
 
 WORDS = 2  # float32 values that carry an 8-byte number
 NO_ROUTES = Routes({}, {}, 0)

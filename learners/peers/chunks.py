@@ -16,8 +16,8 @@ from learners.reducers.reducer import all_finite
 from learners.reducers.rules import apply_rule, protected, takes_blocks
 from learners.reducers.tensors import Rows, column_blocks
 from workflow.averaging.blocks import Block
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 
 BUCKET = 2**20  # values from which a separate transfer pays off
 MAX_BUCKETS = 8

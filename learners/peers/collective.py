@@ -37,7 +37,7 @@ from workflow.averaging.blocks import (
     StepReport,
     checked_norm,
 )
-from workflow.types import Array
+from workflow.data.types import Array
 
 MEASURE_EVERY = 50  # steps
 JUMP = 5.0  # times the recent peak of the mean's norm

@@ -53,11 +53,11 @@ from learners.peers.transport import ExchangeFailed, Exchanges, Transport, compl
 from learners.reducers.gram_rules import fit_rule
 from learners.reducers.rules import Mean
 from learners.reducers.tolerance import Tolerating, rule_for_remaining
-from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Claim, Contribution, StepReport
 from workflow.averaging.traits import RuleTraits
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
+from workflow.data.arrays.digests import digest_of
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 
 
 class DirectAllReduce(Reduction):

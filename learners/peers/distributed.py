@@ -38,8 +38,8 @@ from learners.peers.transport import (
     peer_disconnected,
 )
 from workflow.averaging.schemes import GroupSpec
-from workflow.utils.device_errors import is_device_error
-from workflow.utils.processes import run_in_background
+from workflow.system.device_errors import is_device_error
+from workflow.system.processes import run_in_background
 
 dist: Any = torch.distributed  # its back ends have incomplete type stubs
 

@@ -17,7 +17,7 @@ from learners.peers.transport import Exchanges
 from learners.reducers.angles import gram_matrix
 from learners.reducers.rules import mean_of_rows
 from workflow.averaging.blocks import StepReport
-from workflow.types import Array
+from workflow.data.types import Array
 
 
 class GatheredMean(DirectAllReduce):

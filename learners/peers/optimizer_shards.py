@@ -15,7 +15,7 @@ from learners.reducers.optimizer_shard import FIRST, shard_state, step_shard
 from learners.runtime.environment import deterministic_torch
 from learners.state.snapshots import OPTIMIZER, WEIGHTS
 from workflow.averaging.blocks import Block
-from workflow.types import Array, Update
+from workflow.data.types import Array, Update
 
 
 def step_shards(

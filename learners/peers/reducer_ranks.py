@@ -14,9 +14,9 @@ from learners.peers.chunks import Chunk, split, split_among
 from learners.peers.direct import DirectAllReduce
 from learners.peers.phases.aggregation import ChunkRows, Finding, Owners
 from learners.reducers.angles import gram_matrix
-from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Contribution, StepReport
-from workflow.types import Array, Gradient, Update
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Array, Gradient, Update
 
 
 class ReducerPlugin(Protocol):

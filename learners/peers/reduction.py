@@ -12,7 +12,7 @@ from learners.peers.overlap import Ready
 from learners.peers.step_checks import StepChecker
 from learners.peers.transport import Exchanges, Transport
 from workflow.averaging.blocks import Block, Contribution, StepReport
-from workflow.types import Array
+from workflow.data.types import Array
 
 
 class Compute(Protocol):

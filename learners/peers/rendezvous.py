@@ -20,7 +20,7 @@ from torch._C._distributed_c10d import Store
 from learners.peers.transport import ExchangeTimeout, peer_disconnected
 from workflow.averaging.schemes import GroupSpec
 from workflow.errors import BillowError, StreamTimeout
-from workflow.utils import tcp
+from workflow.system import tcp
 
 VALUE_BYTES = 2**20
 

@@ -23,11 +23,11 @@ from learners.peers.reduction import Compute, Reduction
 from learners.peers.transport import ExchangeFailed, Exchanges, Transport, complete, exchange_into
 from learners.reducers.compression import SparseChunk, add_chunks, sparsify, split_chunks, to_dense
 from learners.reducers.mixing import euclidean_norm
-from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Block, Claim, ClaimKind, Contribution, StepReport, Summand
 from workflow.averaging.plans import AllReducePlan, Hop, Replica, after_round
-from workflow.plugin_protocols import Compression
-from workflow.types import Array
+from workflow.data.arrays.digests import digest_of
+from workflow.data.protocols import Compression
+from workflow.data.types import Array
 
 NO_CELL = -1  # of a learner that leaves the sums to reducers
 

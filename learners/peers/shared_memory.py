@@ -28,7 +28,7 @@ from learners.peers.transport import (
     peer_disconnected,
 )
 from workflow.averaging.schemes import GroupSpec
-from workflow.utils.memory_files import create_memory_file
+from workflow.system.memory_files import create_memory_file
 
 RANK = struct.Struct("I")
 SLICE = struct.Struct("QQ")  # first value, count

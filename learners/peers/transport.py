@@ -19,8 +19,8 @@ from torch import Tensor
 
 from workflow.averaging.blocks import FaultKind
 from workflow.averaging.schemes import GroupSpec
-from workflow.diagnosis import activity
 from workflow.errors import BillowError
+from workflow.monitor.diagnosis import activity
 
 Messages = Mapping[int, Sequence[Tensor]]  # contiguous 1-D tensors by peer rank; may be empty
 Call = tuple[list[Tensor], list[Tensor]]  # one incoming and one outgoing tensor for each rank

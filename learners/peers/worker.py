@@ -50,7 +50,6 @@ from learners.reducers.rules import MANY, Mean
 from learners.reducers.voted import distances
 from learners.runtime.environment import fingerprint
 from learners.runtime.gpu_use import GpuSampler
-from workflow.arrays.digests import digest_of
 from workflow.averaging import schemes, step_table
 from workflow.averaging.blocks import (
     Block,
@@ -67,11 +66,12 @@ from workflow.averaging.blocks import (
 )
 from workflow.averaging.exchange import GATHERED_VALUES, Aggregation, Method, method_of
 from workflow.averaging.plans import AllReducePlan, Replica
+from workflow.data.arrays.digests import digest_of
+from workflow.data.protocols import Attack
+from workflow.data.types import Array, Batch, Gradient
 from workflow.errors import ConfigError, NodeLost, PayloadLost, StreamError
-from workflow.plugin_protocols import Attack
 from workflow.streams.sst.tuning import keep_freed_memory, release_freed_memory
-from workflow.types import Array, Batch, Gradient
-from workflow.utils.device_errors import is_device_error
+from workflow.system.device_errors import is_device_error
 from workflow.votes.ballots import BallotReport, Basis
 
 NO_STATE = CarriedKeys()

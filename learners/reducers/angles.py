@@ -7,7 +7,7 @@ from functools import lru_cache
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 FEW = 8  # up to this many vectors, separate dot products are faster
 WIDE = 65536  # values per block, sized for the CPU cache

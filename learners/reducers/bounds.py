@@ -21,8 +21,8 @@ from learners.reducers.mixing import kappa_of
 from learners.reducers.nearest import rank_by_score
 from learners.reducers.rules import Mean
 from workflow.averaging.traits import tolerated_faults
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 
 _cached_kappa: Any = lru_cache(kappa_of)
 

@@ -8,9 +8,9 @@ import numpy as np
 
 from learners.reducers.gram_rules import WeighingRule
 from learners.reducers.rules import byzantine_ratio
+from workflow.data.plugins import MAX_REPEATS, at_most
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugins import MAX_REPEATS, at_most
-from workflow.types import Array
 
 ROUNDS = 1000  # maximum Weiszfeld iterations; each takes microseconds
 CONVERGED = 1e-8  # step length at convergence, relative to the median distance

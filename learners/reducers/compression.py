@@ -12,9 +12,9 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.protocols import Compression
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Compression
-from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,8 +24,8 @@ from learners.reducers.rules import (
     takes_blocks,
 )
 from workflow.averaging.traits import RuleTraits
-from workflow.plugin_protocols import Rule, Weighing
-from workflow.types import Array
+from workflow.data.protocols import Rule, Weighing
+from workflow.data.types import Array
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -11,7 +11,7 @@ from numba import carray, njit, types  # type: ignore[attr-defined]
 from numba.core.cgutils import voidptr_t
 from numba.extending import intrinsic
 
-from workflow.arrays.compiled import cached_njit
+from workflow.data.arrays.compiled import cached_njit
 
 BLOCK = 1024  # gradient values per block
 ADDRESSES = types.uintp[::1]

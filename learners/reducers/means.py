@@ -9,7 +9,7 @@ import numpy as np
 from learners.reducers.angles import FEW, cosines, gram_matrix, symmetrise
 from learners.reducers.mixing import euclidean_norm
 from learners.reducers.rules import MANY, mean_of_rows, row_addresses
-from workflow.types import Array
+from workflow.data.types import Array
 
 WORK = 2**24  # multiplications up to which all pairwise products are exact
 

@@ -21,10 +21,10 @@ from learners.reducers.rules import (
     check_gradient_count,
 )
 from workflow.averaging.traits import declared_tolerances
+from workflow.data.plugins import MAX_REPEATS, at_most
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Rule
-from workflow.plugins import MAX_REPEATS, at_most
-from workflow.types import Array
 
 LEFT_OUT = -1.0  # in place of a distance
 

@@ -20,9 +20,9 @@ from learners.reducers.rules import (
     byzantine_ratio,
     check_gradient_count,
 )
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 from workflow.errors import DataError
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
 
 SUBSETS = 20_000  # maximum number of subsets that MinimumDiameter searches
 

@@ -18,8 +18,8 @@ import torch
 
 from learners.protocols import Optimizer
 from learners.state.snapshots import OPTIMIZER, SCHEDULE, WEIGHTS, OptimizerState, set_gradient
+from workflow.data.types import Array, Update
 from workflow.errors import DataError
-from workflow.types import Array, Update
 
 ALIGN = 16  # fused optimizers round the values after the last whole SIMD vector differently
 FIRST = "first"  # state key: the shard's offset in the flat update

@@ -5,8 +5,8 @@ from __future__ import annotations
 import numpy as np
 
 from learners.reducers.angles import mirrored
+from workflow.data.types import Array
 from workflow.errors import DataError
-from workflow.types import Array
 
 
 def precise_gram(gradients: Array) -> Array:

@@ -21,9 +21,9 @@ from learners.reducers.pairwise import distances_from_gram
 from learners.reducers.rules import Mean, Median, TrimmedMean, protect_statistics
 from learners.reducers.suspicion import Suspicion, find_suspects
 from learners.reducers.tolerance import rule_for_remaining
+from workflow.data.protocols import Rule
+from workflow.data.types import Array, Gradient, Update
 from workflow.errors import CheckpointError, ConfigError
-from workflow.plugin_protocols import Rule
-from workflow.types import Array, Gradient, Update
 
 AGREEMENT = "agreement/"
 # For these rules, non-finite input is detected from the Gram matrix, which saves a pass.

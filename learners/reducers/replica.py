@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from workflow.arrays.digests import digest_of
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Update
 from workflow.errors import DataError
-from workflow.types import Update
 
 
 def digest_of_update(update: Update) -> str:

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, ClassVar, TypeGuard
 
 import numpy as np
 
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from learners.runtime import devices
 from learners.runtime.environment import torch_threads
-from workflow.types import Array
+from workflow.data.types import Array
 
 Rows = Tensor | Sequence[Tensor]  # a matrix (k, d), or its rows in separate memory
 

@@ -13,9 +13,9 @@ from learners.reducers.gram_rules import GramRule, fit_rule
 from learners.reducers.mixing import kappa_of, reduce_tolerance
 from learners.reducers.rules import check_gradient_count
 from workflow.averaging.traits import RuleTraits, declared_tolerances, tolerated_faults
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,9 +12,9 @@ import numpy as np
 from learners.reducers.mixing import kappa_of
 from learners.reducers.reducer import Reducer, label_by_sender
 from learners.reducers.rules import TrimmedMean
-from workflow.arrays.digests import digest_of
-from workflow.plugin_protocols import Rule
-from workflow.types import Array, Gradient, Update
+from workflow.data.arrays.digests import digest_of
+from workflow.data.protocols import Rule
+from workflow.data.types import Array, Gradient, Update
 
 
 class VotedReducer:

@@ -10,9 +10,9 @@ import numpy as np
 from torch import nn
 
 from learners.state.snapshots import copy_weights, with_weights
-from workflow.abilities.model_abilities import supports
-from workflow.plugin_protocols import Attack
-from workflow.types import Array
+from workflow.data.abilities.model_abilities import supports
+from workflow.data.protocols import Attack
+from workflow.data.types import Array
 
 
 class AltersData(Protocol):

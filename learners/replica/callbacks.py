@@ -14,25 +14,25 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from learners.evaluation.batches import batches_of
 from learners.inference.checkpoint_contents import EXAMPLES, build_header
 from learners.inference.parameters import Named
+from learners.inference.surrogate import Surrogate
 from learners.networks import for_inference
-from learners.replica.evaluation import batches_of
-from learners.surrogate import Surrogate
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import is_context, with_parameters
-from workflow.arrays.stored import fetched
-from workflow.contract import DataContract
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import is_context, with_parameters
+from workflow.data.arrays.stored import fetched
+from workflow.data.contract import DataContract
+from workflow.data.plugins import Call, show
+from workflow.data.types import Array
+from workflow.data.windows.steps import single_step
 from workflow.errors import ConfigError, DataError
-from workflow.plugins import Call, show
 from workflow.scoring.callbacks import METHOD, STOP, CallbackRequest, CallbackResults
 from workflow.scoring.score_units import Scoring, ValidationArrays
 from workflow.state.images import MAX_BYTES
 from workflow.streams.global_state import GlobalState
-from workflow.types import Array
-from workflow.utils.install import install_command
-from workflow.utils.tracebacks import describe_error
-from workflow.windows.steps import single_step
+from workflow.system.install import install_command
+from workflow.system.tracebacks import describe_error
 
 Arrays = Mapping[str, Array]
 COLOUR_CHANNELS = (1, 3, 4)
@@ -47,7 +47,7 @@ class Samples(dict[str, Array]):
 
     @property
     def unrolled(self) -> dict[str, Array]:
-        """The arrays of all their steps; see `workflow.windows.steps`."""
+        """The arrays of all their steps; see `workflow.data.windows.steps`."""
         return _stacked(self._samples)
 
 

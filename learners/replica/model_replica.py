@@ -41,13 +41,13 @@ from learners.state.snapshots import (
     view_weights,
     with_weights,
 )
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import context_of
-from workflow.abilities.model_abilities import ModelAttributes, wants_context
-from workflow.arrays.digests import digest_of
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import context_of
+from workflow.data.abilities.model_abilities import ModelAttributes, wants_context
+from workflow.data.arrays.digests import digest_of
+from workflow.data.protocols import LAST_STEP
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import LAST_STEP
-from workflow.types import Array
 
 SKIPPED = "optimizer/skipped"  # state key: earlier steps without an update, if there were any
 TOGGLED = "optimizer/toggled"  # the same: 1 for each parameter that was frozen or unfrozen

@@ -16,12 +16,14 @@ from learners.networks import build_network, on_cpu
 from learners.replica.state_files import read_state
 from learners.replica.weight_matching import Leftovers, load_billow_weights, load_state_dict
 from learners.state.snapshots import WEIGHTS, lazy_weights
-from workflow import plugins
-from workflow.abilities.model_abilities import ModelAttributes, network_seed
+from workflow.data import plugins
+from workflow.data.abilities.model_abilities import ModelAttributes, network_seed
+from workflow.data.module_copy import copy_network
+from workflow.data.plugins import Call, expand_path, shorten
+from workflow.data.protocols import SELF_CHECK
+from workflow.data.types import Array
 from workflow.errors import CheckpointError, ConfigError
 from workflow.migrations.metadata import current_header
-from workflow.plugin_protocols import SELF_CHECK
-from workflow.plugins import Call, expand_path, shorten
 from workflow.state.checkpoint import (
     best_or_all,
     inference_weights,
@@ -31,8 +33,6 @@ from workflow.state.checkpoint import (
 )
 from workflow.state.plugin_code import changed_files
 from workflow.state.source_facts import source_facts
-from workflow.types import Array
-from workflow.utils.module_copy import copy_network
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from learners.networks import seeded_rng
 from learners.protocols import Optimizer
 from learners.runtime.environment import deterministic_torch
 from learners.state.snapshots import OptimizerState
-from workflow.arrays.digests import digest_of
+from workflow.data.arrays.digests import digest_of
 
 STEPS = 3  # `Soap` decomposes its matrices after the second
 SHRINK = 2.0**-10  # of the weights, which would otherwise absorb the last bits of a small update

@@ -14,10 +14,10 @@ from torch import Tensor, nn
 
 from learners.networks import infer, seeded_rng
 from learners.state.buffers import same_values
-from workflow.abilities.context_arrays import without_context
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.module_copy import copy_network
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
-from workflow.utils.module_copy import copy_network
 
 Arrays = Mapping[str, Array]
 

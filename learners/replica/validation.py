@@ -14,18 +14,18 @@ import torch
 from torch import Tensor
 
 from learners.data.inputs import field_names, to_tensors, without_cloud
+from learners.evaluation.batches import batches_of, mean_losses
 from learners.inference.self_check import FINAL_WORK, PERIODIC_WORK, is_large, record
 from learners.networks import eval_mode, infer, seeded_rng
 from learners.replica.callbacks import Callbacks
-from learners.replica.evaluation import batches_of, mean_losses
 from learners.replica.model_replica import ModelReplica
 from learners.replica.side_effects import parameters_preserved
 from learners.runtime.environment import torch_threads
 from learners.state.buffers import Buffers
 from learners.state.snapshots import view_weights, with_weights
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import without_context
-from workflow.abilities.model_abilities import (
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.model_abilities import (
     Draws,
     ModelAttributes,
     Predicts,
@@ -33,12 +33,12 @@ from workflow.abilities.model_abilities import (
     predicts_cloud,
     supports,
 )
-from workflow.abilities.patches import RIM
+from workflow.data.abilities.patches import RIM
+from workflow.data.module_copy import copy_network
+from workflow.data.types import Array
 from workflow.scoring.callbacks import CallbackRequest, CallbackResults
 from workflow.scoring.score_units import scoring_of
 from workflow.state.checkpoint import inference_weights
-from workflow.types import Array
-from workflow.utils.module_copy import copy_network
 
 log = logging.getLogger(__name__)
 
@@ -179,7 +179,7 @@ class ValidatingReplica(ModelReplica):
     def imagine(
         self, arrays: Mapping[str, Array], state: Mapping[str, Array] | None = None
     ) -> Mapping[str, Any]:
-        """Generate particle clouds for a preview; see `workflow.plugin_protocols.Imagines`."""
+        """Generate particle clouds for a preview; see `workflow.data.protocols.Imagines`."""
         try:
             network = self._network_of(state, arrays)
             generator = torch.Generator().manual_seed(0)

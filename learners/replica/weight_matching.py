@@ -18,7 +18,7 @@ from learners.runtime.compiled import plain_names
 from learners.state.snapshots import WEIGHTS, load_weights, weight_tensors
 from learners.supervised import LOSS, NetworkWithLoss
 from learners.supervision.free_rollouts import BUFFER as RANGE
-from workflow.types import Array
+from workflow.data.types import Array
 
 log = logging.getLogger(__name__)
 

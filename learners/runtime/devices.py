@@ -8,7 +8,7 @@ import socket
 import torch
 
 from workflow.errors import ConfigError
-from workflow.utils import gpus
+from workflow.system import gpus
 
 
 def describe_device(device: torch.device) -> str:

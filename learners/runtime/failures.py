@@ -11,11 +11,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from workflow.abilities.context_arrays import without_context
-from workflow.abilities.ragged import collates
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.ragged import collates
+from workflow.data.plugins import Call, shorten
 from workflow.errors import add_context
-from workflow.plugins import Call, shorten
-from workflow.utils.tracebacks import is_users_file
+from workflow.system.tracebacks import is_users_file
 
 CHANNELS_FIRST = (
     "The input has one more grid axis than this layer takes. If a field's first axis holds its "

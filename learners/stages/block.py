@@ -20,8 +20,8 @@ from learners.stages.links import Links
 from learners.stages.optimizer import StageOptimizer
 from learners.stages.stage import Message, Pass, Stage
 from workflow.averaging.pipeline import NonFinite, StageBlock, StageReport
-from workflow.diagnosis import activity
-from workflow.types import Batch
+from workflow.data.types import Batch
+from workflow.monitor.diagnosis import activity
 
 
 class BlockRunner:

@@ -18,8 +18,8 @@ from learners.stages.trace import refusal
 from learners.state.snapshots import OptimizerState, lazy_weights
 from learners.supervised import LOSS
 from workflow.config.schema import StagesConfig
+from workflow.data.plugins import suggest_name
 from workflow.errors import ConfigError
-from workflow.plugins import suggest_name
 
 TOLERANCE = 0.02  # relative; the order of a sum may differ, and it may be in bfloat16
 

@@ -20,9 +20,9 @@ from learners.stages.trace import without_weights
 from learners.state.snapshots import load_weights, view_weights
 from workflow.averaging.pipeline import Split
 from workflow.config.schema import StagesConfig
+from workflow.data.types import Array, Batch
 from workflow.errors import BillowError, ConfigError
-from workflow.types import Array, Batch
-from workflow.utils.tracebacks import describe_error
+from workflow.system.tracebacks import describe_error
 
 CHECKED_SAMPLES = 2  # the fewest that batch normalisation accepts
 

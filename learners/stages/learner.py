@@ -21,15 +21,15 @@ from learners.stages.links import Links, TcpLinks
 from learners.stages.optimizer import StageOptimizer, State
 from learners.stages.stage import Stage
 from learners.state.snapshots import view_weights
-from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Fault, FaultKind
 from workflow.averaging.pipeline import INLINE, NonFinite, Split, StageBlock
 from workflow.averaging.schemes import GroupSpec
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Batch
 from workflow.errors import ConfigError, PayloadLost, StreamError, add_context
 from workflow.streams.sst.tuning import keep_freed_memory
-from workflow.types import Batch
-from workflow.utils.device_errors import is_device_error
-from workflow.utils.tracebacks import describe_error
+from workflow.system.device_errors import is_device_error
+from workflow.system.tracebacks import describe_error
 
 
 class StageLearner:

@@ -19,10 +19,10 @@ from torch import Tensor
 
 from learners.peers.transport import ExchangeTimeout, peer_disconnected
 from workflow.averaging.schemes import GroupSpec
-from workflow.diagnosis import activity
+from workflow.data.types import Array
 from workflow.errors import BillowError
-from workflow.types import Array
-from workflow.utils import tcp
+from workflow.monitor.diagnosis import activity
+from workflow.system import tcp
 
 HEADER_BYTES = 2**24
 

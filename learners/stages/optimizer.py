@@ -26,7 +26,7 @@ from learners.state.snapshots import (
     copy_weights,
     load_weights,
 )
-from workflow.types import Array
+from workflow.data.types import Array
 
 State = Mapping[str, Array]
 

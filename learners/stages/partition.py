@@ -15,8 +15,8 @@ from itertools import pairwise
 import numpy as np
 
 from learners.stages.trace import Trace, Value
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
 
 TENSOR_COST = 0.03  # imbalance that is accepted in order to send one tensor fewer
 

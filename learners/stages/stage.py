@@ -19,8 +19,8 @@ from learners.stages.heads import apply_head
 from learners.stages.trace import Call, Trace, Value, record, refusal, weights_of, without_weights
 from learners.supervised import LOSS, Supervised
 from workflow.averaging.pipeline import Split
-from workflow.diagnosis import activity
-from workflow.types import Batch
+from workflow.data.types import Batch
+from workflow.monitor.diagnosis import activity
 
 Message = dict[str, Tensor]
 MAX_TRACES = 64  # input shapes that a stage remembers

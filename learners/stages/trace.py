@@ -26,7 +26,7 @@ from torch.overrides import TorchFunctionMode
 
 from learners.state.buffers import dense_buffers
 from workflow.errors import BillowError, ConfigError
-from workflow.utils.tracebacks import describe_error
+from workflow.system.tracebacks import describe_error
 
 Forward = Callable[[nn.Module, Mapping[str, Tensor], torch.Generator], Mapping[str, Tensor]]
 

@@ -9,9 +9,9 @@ import torch
 from torch import Tensor
 
 from learners.components.complex_values import as_real
+from workflow.data.types import Array
 from workflow.errors import CheckpointError
 from workflow.state.checkpoint import AVERAGE
-from workflow.types import Array
 
 
 class WeightAverage:

@@ -19,8 +19,8 @@ import torch
 from torch import Tensor, nn
 
 from learners.torch_optim import has_scheduler
+from workflow.data.types import Array
 from workflow.errors import CheckpointError
-from workflow.types import Array
 
 log = logging.getLogger(__name__)
 

@@ -20,9 +20,9 @@ from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from learners.state.group_state import SCHEDULED, Entries, GroupState
-from workflow.arrays.digests import digest_of
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Array
 from workflow.errors import CheckpointError
-from workflow.types import Array
 
 MAX_VALUES = 2**10  # in a tensor that is saved as an attribute
 # Attributes that other parts of the state or the plan cover, or that serve PyTorch's warnings.

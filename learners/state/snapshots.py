@@ -21,9 +21,9 @@ from learners.state.group_state import GroupState
 from learners.state.layout import FlatLayout
 from learners.state.schedule_state import ScheduleState
 from learners.torch_optim import Scheduled, TorchOptimizer
+from workflow.data.module_copy import copy_network
+from workflow.data.types import Array
 from workflow.errors import CheckpointError
-from workflow.types import Array
-from workflow.utils.module_copy import copy_network
 
 WEIGHTS = "weights/"
 OPTIMIZER = "optimizer/"

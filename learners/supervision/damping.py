@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from learners.data.inputs import VALID
-from workflow.windows.steps import INPUT, TARGET
+from workflow.data.windows.steps import INPUT, TARGET
 
 MOST_GAIN = 2.5  # of a state's deviation from the mean of the data
 NOISE_LEVEL = 8.0  # times the model's own error; see `relative_amplitude`

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from workflow.abilities.patches import RIM
+from workflow.data.abilities.patches import RIM
 from workflow.errors import ConfigError, DataError
 from workflow.scoring.domain import MOST_END_CELLS, CellSizes
 

@@ -1,6 +1,6 @@
 """Apply a local network to a large grid tile by tile, with the result of the whole grid.
 
-Each tile has a halo as wide as the network sees; see `workflow.arrays.locality`. Two checks find a
+Each tile has a halo as wide as the network sees; see `workflow.data.arrays.locality`. Two checks find a
 network that depends on more than its neighbourhood, which then gets the whole grid. With each set
 of weights, tiles are compared with the whole on reduced grids. In each call, neighbouring tiles
 compute one layer of cells twice.
@@ -22,11 +22,11 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from learners.networks import seeded_rng
-from workflow.abilities.network_traits import declared_by
-from workflow.arrays import locality
-from workflow.arrays.locality import Locality, Span
+from workflow.data.abilities.network_traits import declared_by
+from workflow.data.arrays import locality
+from workflow.data.arrays.locality import Locality, Span
+from workflow.data.types import Array
 from workflow.streams.sst.tuning import mapping_large_blocks
-from workflow.types import Array
 
 log = logging.getLogger(__name__)
 

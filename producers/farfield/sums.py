@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 from producers.farfield import bins, kernels
 from producers.solver.layout import LANES
+from workflow.data.types import Array
 from workflow.errors import DataError
-from workflow.types import Array
 
 Float64 = NDArray[np.float64]
 Complex128 = NDArray[np.complex128]

@@ -21,9 +21,9 @@ import numpy as np
 from producers.parallel.ranks import CutOff, Program, Signal
 from producers.solver import pic
 from producers.solver.layout import DOWN, GUARD, UP
+from workflow.data.types import Array
 from workflow.errors import DataError, StreamError
-from workflow.types import Array
-from workflow.utils.tcp import Connection, Idle, MessageKind, exchange
+from workflow.system.tcp import Connection, Idle, MessageKind, exchange
 
 if TYPE_CHECKING:
     from producers.parallel.slots import OutputSlot

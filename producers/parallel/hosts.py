@@ -33,8 +33,8 @@ from producers.parallel.rendezvous import (
 )
 from producers.settings import SimulationSettings
 from workflow.errors import BillowError, DataError, NodeLost, StreamError
-from workflow.utils import tcp
-from workflow.utils.tcp import Connection, MessageKind
+from workflow.system import tcp
+from workflow.system.tcp import Connection, MessageKind
 
 if TYPE_CHECKING:
     from producers.parallel.slots import OutputSlot, Slabs

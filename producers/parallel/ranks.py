@@ -36,8 +36,8 @@ from typing import Protocol
 
 import numpy as np
 
+from workflow.data.types import Array, Frame, Hosting
 from workflow.errors import BillowError, NodeLost
-from workflow.types import Array, Frame, Hosting
 
 log = logging.getLogger(__name__)
 

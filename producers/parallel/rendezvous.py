@@ -25,13 +25,13 @@ from llvmlite.binding import get_host_cpu_name
 from producers import units
 from producers.parallel.ranks import CutOff
 from producers.settings import SimulationSettings
-from workflow import plugins
+from workflow.data import plugins
 from workflow.errors import ConfigError, DataError, NodeLost, StreamError
-from workflow.utils import tcp
-from workflow.utils.files import make_log_private
-from workflow.utils.processes import STDERR
-from workflow.utils.tcp import Connection, Idle, MessageKind
-from workflow.utils.warning_spool import UNLISTED
+from workflow.system import tcp
+from workflow.system.files import make_log_private
+from workflow.system.processes import STDERR
+from workflow.system.tcp import Connection, Idle, MessageKind
+from workflow.system.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 

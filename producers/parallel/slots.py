@@ -9,8 +9,8 @@ import numpy as np
 
 from producers.radiation import FarField
 from producers.solver import cells, pic
+from workflow.data.types import Array
 from workflow.errors import DataError
-from workflow.types import Array
 
 Slabs = Sequence[pic.Slab]
 

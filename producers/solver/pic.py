@@ -29,8 +29,8 @@ import numpy as np
 from producers.solver import cells, fields, kernels
 from producers.solver.layout import CACHE_LINE, DOWN, GUARD, LANES, TOO_FAST, UP, WITHIN
 from producers.solver.plasma import MIN_ROWS, Plasma, Pusher, Shape, Species
+from workflow.data.types import Array
 from workflow.errors import DataError
-from workflow.types import Array
 
 __all__ = ["MIN_ROWS", "Plasma", "Pusher", "Shape", "Species"]  # re-exported for callers
 

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from tests.support.command_line import started
-from workflow.cli.app import _benchmarks
+from workflow.commands.cli.app import _benchmarks
 
 pytestmark = [pytest.mark.release, pytest.mark.no_forks]
 

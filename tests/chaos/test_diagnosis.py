@@ -7,15 +7,15 @@ import pytest
 
 import billow
 from benchmarks.diagnosis.workloads import workload
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.drill import network
+from workflow.commands.drill.plan import Fault
+from workflow.commands.drill.record import score
+from workflow.commands.drill.rig import Rig
+from workflow.commands.drill.session import DrillOptions, run_drill
 from workflow.config.loader import dump_config
-from workflow.diagnosis.report import ACT
-from workflow.drill import network
-from workflow.drill.plan import Fault
-from workflow.drill.record import score
-from workflow.drill.rig import Rig
-from workflow.drill.session import DrillOptions, run_drill
 from workflow.driver.folder import make_run_folder
+from workflow.monitor.diagnosis.report import ACT
 from workflow.state.journal import read_journal
 
 pytestmark = [pytest.mark.release, pytest.mark.serial]
@@ -59,7 +59,7 @@ def test_a_drill_of_process_faults(tmp_path):
 
 
 def test_a_drill_outlasts_a_short_stream(tmp_path, monkeypatch):
-    monkeypatch.setattr("workflow.drill.session.QUIET_S", 1)
+    monkeypatch.setattr("workflow.commands.drill.session.QUIET_S", 1)
     short = ("learners.count=1", "source.producer.last_step=4", "source.producer.pace_s=0")
     options = DrillOptions(types=["crash"], duration_s=1, seed=1)
     folder = run_drill(workload("direct", *short)[0], options, out=tmp_path / "run", progress=print)

@@ -39,7 +39,15 @@ def run(tmp_path, text, *overrides, **environment):
     """The summary and the journal of a run."""
     config, folder = tmp_path / "full.yaml", tmp_path / "run"
     config.write_text(text)
-    command = [sys.executable, "-m", "workflow.cli", "run", str(config), *overrides, "--plain"]
+    command = [
+        sys.executable,
+        "-m",
+        "workflow.commands.cli",
+        "run",
+        str(config),
+        *overrides,
+        "--plain",
+    ]
     done = subprocess.run(
         [*command, "--out", str(folder)], capture_output=True, text=True, check=False,
         env={**os.environ, **environment}, cwd=Path(__file__).parents[2],

@@ -244,7 +244,7 @@ def test_a_killed_driver_leaves_no_process_behind_and_is_shown_as_lost(tmp_path,
     config = tmp_path / "small.yaml"
     config.write_text(small_yaml)
     folder = tmp_path / "run"
-    command = [sys.executable, "-m", "workflow.cli", "run", str(config), *LONGER]
+    command = [sys.executable, "-m", "workflow.commands.cli", "run", str(config), *LONGER]
     command += ["source.producer.last_step=100000", "--plain", "--out", str(folder)]
     driver = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:

@@ -25,7 +25,7 @@ from tests.support.members import on_all, until
 from workflow.averaging.blocks import Block, Contribution
 from workflow.averaging.exchange import Aggregation
 from workflow.averaging.schemes import GroupSpec, choose_scheme, obstacles
-from workflow.types import Batch
+from workflow.data.types import Batch
 
 pytestmark = pytest.mark.slow
 

@@ -21,7 +21,7 @@ from workflow.runtime.ray_private.guards import require_token, variables
 from workflow.runtime.ray_variables import NO_ROUTE_LOOKUP, OWN_RAY, QUIET
 from workflow.state.checkpoint import list_checkpoints, verify_checkpoint
 from workflow.state.journal import read_journal
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ import pytest
 from tests.support.command_line import BILLOW, started, wait_for_event, wait_until
 from tests.support.stream_kit import wait_for
 from workflow.state.checkpoint import list_checkpoints
-from workflow.utils.processes import is_alive, python_environment
+from workflow.system.processes import is_alive, python_environment
 
 pytestmark = pytest.mark.slow
 

@@ -16,7 +16,7 @@ from tests.combinations.features import CHECKPOINT_EVERY, Features, config_of, d
 from tests.combinations.reference import SPEED, Reference, assert_close, vrmse
 from tests.combinations.user_code import StoppingAdam
 from tests.support.checkout import commit_number
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.monitor.run_data import RunData
 
 SEEDS = 60

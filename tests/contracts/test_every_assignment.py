@@ -8,7 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.protocols import Assignment
+from workflow.data.types import Box
 from workflow.errors import ConfigError, DataError
 from workflow.ingest.assignments import (
     Balanced,
@@ -18,8 +20,6 @@ from workflow.ingest.assignments import (
     Slabs,
     check_assignment,
 )
-from workflow.plugin_protocols import Assignment
-from workflow.types import Box
 
 EVERY = [SameHostFirst(), RoundRobin(), Balanced(), Slabs(axis="x"), Slabs(axis="y"), Broadcast()]
 HOSTS = st.sampled_from([None, "n1", "n2", "far-away"])

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 import billow
-from learners.deploy.onnx_file import open_session
+from learners.inference.onnx_file import open_session
 from tests.integration.pytorch import kit
 from tests.support import entries
 from tests.support.entries import KINDS
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 pytestmark = pytest.mark.medium
 

@@ -5,7 +5,7 @@ import pytest
 from tests.support import backpressure_kit
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.types import StreamState
+from workflow.data.types import StreamState
 
 QUEUED = ["drop_oldest", "drop_newest", "latest", "spill"]
 

@@ -23,8 +23,8 @@ from learners.replay_policies import (
     TimeBalanced,
     Uniform,
 )
-from workflow import plugins
-from workflow.types import Box, Descriptor, Sample
+from workflow.data import plugins
+from workflow.data.types import Box, Descriptor, Sample
 
 COMBINATIONS = {
     "uniform reservoir": {},

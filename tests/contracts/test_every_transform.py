@@ -13,10 +13,10 @@ from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.spectrum import LogSpectrum
 from transforms.subsample import Subsample
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.protocols import Normaliser, Transform
+from workflow.data.types import Box, Dropped, Frame, Unit
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Normaliser, Transform
-from workflow.types import Box, Dropped, Frame, Unit
 
 TRANSFORMS = [
     Boxes(indices=(0, 2)),

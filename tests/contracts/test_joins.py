@@ -8,10 +8,10 @@ import pytest
 
 import billow
 from workflow.config.loader import load_config
+from workflow.data.types import Frame
 from workflow.driver.planning.plan import plan
 from workflow.ingest import chain as chains
 from workflow.ingest.local.offline import read_frames
-from workflow.types import Frame
 
 pytestmark = pytest.mark.medium
 STEPS = range(6)

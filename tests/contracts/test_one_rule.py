@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import billow
-from workflow.cli.display.final_block import print_summary
+from workflow.commands.cli.display.final_block import print_summary
 from workflow.monitor.run_stats import WARNING, RunStats, WarningList
 from workflow.monitor.wording import explain_metric
 from workflow.scoring import field_scores

@@ -12,9 +12,9 @@ import pytest
 from producers.flow import Motion, VortexFlow
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
-from workflow.plugin_protocols import Producer
+from workflow.data.protocols import Producer
+from workflow.data.types import Hosting
 from workflow.streams.openpmd.schema import OFF_GRID, record_of
-from workflow.types import Hosting
 
 
 @dataclass(frozen=True)

@@ -12,11 +12,11 @@ import pytest
 from tests.support import stream_kit as kit
 from transforms.subsample import Subsample
 from workflow import streams
-from workflow.arrays.ranges import select_ranges
+from workflow.data.arrays.ranges import select_ranges
+from workflow.data.protocols import StreamReader, StreamWriter
+from workflow.data.types import Dropped, StreamState
 from workflow.errors import StreamError
 from workflow.ingest import chain as chains
-from workflow.plugin_protocols import StreamReader, StreamWriter
-from workflow.types import Dropped, StreamState
 
 
 class Memory:

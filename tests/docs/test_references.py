@@ -14,7 +14,7 @@ import billow
 from docs import command_reference
 from docs.plugin_reference import public_paths, render
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, name, prose
-from workflow.cli.app import _benchmarks, _parse, _parser
+from workflow.commands.cli.app import _benchmarks, _parse, _parser
 from workflow.config.yaml import join
 from workflow.migrations.names import KEYS
 

@@ -14,9 +14,9 @@ import pytest
 
 import billow
 from tests.support.sources.foreign_series import config_for, write_series
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.config.examples import example_names
-from workflow.utils.install import install_command
+from workflow.system.install import install_command
 
 pytestmark = pytest.mark.no_forks
 

@@ -13,12 +13,12 @@ import pytest
 import billow
 from tests.support.command_line import started, wait_until
 from workflow import streams
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.config.loader import load_config
-from workflow.ingest.tiles import tiled
+from workflow.data.tiles import tiled
 from workflow.streams.status import OVER
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
 
 PREFIX = os.environ.get("BILLOW_MPI_PREFIX", "")
 EXAMPLES = Path(billow.__file__).parents[1] / "examples/compiled"

@@ -5,7 +5,7 @@ import pytest
 
 import billow
 from tests.support.plugins import graphs
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 pytestmark = pytest.mark.slow
 

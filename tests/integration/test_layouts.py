@@ -9,7 +9,7 @@ import yaml
 
 import billow
 from tests.support.sources.array_files import heat, write_bp, write_cf, write_hdf5, write_vtx
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.streams.layouts.spec import SourceLayout
 
 pytestmark = pytest.mark.slow

@@ -12,9 +12,9 @@ import yaml
 import billow
 from tests.integration.test_layouts import command
 from tests.support.sources import vtk_files as files
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.errors import ConfigError
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
 
 pytestmark = pytest.mark.slow
 SHORT = "limits.steps_after_end=20"

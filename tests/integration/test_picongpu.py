@@ -20,27 +20,27 @@ import yaml
 import billow
 from tests.support import picongpu_kit as kit
 from tests.support.runs import run_in
-from workflow import plugins
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.jobs.settings import SlurmSettings
+from workflow.commands.suggestion import readers, suggest_inversion
+from workflow.commands.suggestion.inventory import SpeciesInfo, take_inventory
+from workflow.commands.suggestion.suggest_inversion import suggest_inversion_config
 from workflow.config.examples import example_text
+from workflow.data import plugins
+from workflow.data.types import StreamState
 from workflow.driver.launch import load_plan
-from workflow.ensemble import joined_feed
-from workflow.ensemble.feeds import Output, open_layout
-from workflow.ensemble.joined_feed import finished_feed
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.ensemble import joined_feed
+from workflow.ingest.ensemble.feeds import Output, open_layout
+from workflow.ingest.ensemble.joined_feed import finished_feed
 from workflow.ingest.local.detectors import Detectors
 from workflow.ingest.local.offline import Selection, find_generations, read_frames, read_iterations
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.scheduling.in_flight import PARTIAL
-from workflow.jobs.settings import SlurmSettings
 from workflow.streams import open_reader
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.suggestion import readers, suggest_inversion
-from workflow.suggestion.inventory import SpeciesInfo, take_inventory
-from workflow.suggestion.suggest_inversion import suggest_inversion_config
-from workflow.types import StreamState
 
 # By iteration and box: the mean u_x of all electrons, and ln(|A|^2 + 1e-9) toward +x at the
 # frequencies 8, 24 and 40. Computed with openPMD-api and NumPy.

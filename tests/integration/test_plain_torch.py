@@ -9,7 +9,7 @@ from learners.deploy import safetensors_file
 from learners.inference import loading
 from tests.support.plugins.plain_torch import CONFIG
 from tests.support.runs import run_in
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.errors import DataError
 
 KIND = "learners.model.network.kind"

@@ -17,11 +17,11 @@ import billow
 from tests.support.command_line import wait_until
 from tests.support.runs import SMALL, small_config
 from tests.support.solvers import start_in, start_writer, write_config
+from workflow.commands.jobs.job import write_job
 from workflow.driver.source.live_streams import LiveStreams
-from workflow.jobs.job import write_job
 from workflow.streams.adios.engine import bindings
 from workflow.streams.sst.access import SHARE
-from workflow.utils.network import INTERFACE, local_addresses
+from workflow.system.network import INTERFACE, local_addresses
 
 NO_READER = {"RendezvousReaderCount": "0"}
 SECRET = "hunter2hunter2"

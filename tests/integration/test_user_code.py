@@ -11,7 +11,7 @@ import billow
 from learners.replay import Shard
 from tests.support import user_code
 from tests.support.user_code import HERE, NEXT, wave_config
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 # The compiler of torch triggers these warnings itself.
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore:The .grad attribute")

@@ -92,7 +92,7 @@ def test_a_users_benchmarks_are_imported_and_their_code_is_recorded(executable, 
     for name in files:
         (tmp_path / "benchmarks" / name).write_text("def transform(arrays): return arrays")
     program = """
-from workflow import plugins
+from workflow.data import plugins
 from workflow.state.plugin_code import TRANSFORMS, describe_code
 plugins.load("benchmarks.task:transform", "chain")
 print(*describe_code({}, [{"use": "benchmarks.task:transform"}])[TRANSFORMS])

@@ -21,7 +21,7 @@ from producers.khi import KelvinHelmholtz
 from producers.settings import Start
 from producers.shear import Perturbation
 from producers.solver.pic import Pusher
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 pytestmark = pytest.mark.release
 

@@ -15,8 +15,8 @@ from producers import shear, units
 from producers.beams import CounterBeams
 from producers.settings import Start
 from producers.shear import Perturbation
+from workflow.data.types import Hosting
 from workflow.errors import ConfigError
-from workflow.types import Hosting
 
 pytestmark = pytest.mark.release
 

@@ -24,7 +24,7 @@ from producers.recording import Recording
 from producers.solver import pic
 from producers.units import EPS0, C
 from tests.support.sources.plasma import put
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 pytestmark = pytest.mark.release
 

@@ -13,7 +13,7 @@ import pytest
 
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 pytestmark = pytest.mark.release
 

@@ -14,7 +14,7 @@ from producers.khi import KelvinHelmholtz
 from producers.settings import Start
 from producers.solver import pic
 from tests.support.sources.plasma import field, make, put
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 pytestmark = pytest.mark.release
 

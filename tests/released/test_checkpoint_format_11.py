@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import billow
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 
 

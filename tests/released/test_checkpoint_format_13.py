@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import billow
-from workflow.evaluation.checkpoint_samples import whole_outputs
+from workflow.commands.evaluation.checkpoint_samples import whole_outputs
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 from workflow.training.validation.work_budget import Share
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import billow
-from workflow.evaluation.checkpoint_samples import held_out_samples
+from workflow.commands.evaluation.checkpoint_samples import held_out_samples
 from workflow.state.checkpoint import list_checkpoints, read_metadata, verify_checkpoint
 
 

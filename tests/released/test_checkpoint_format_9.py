@@ -7,7 +7,7 @@ import pytest
 
 import billow
 from learners.unet import UNet
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from workflow import plugins
+from workflow.data import plugins
 
 
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="its code is that of Python 3.11")

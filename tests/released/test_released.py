@@ -16,7 +16,7 @@ from pkgutil import resolve_name
 import pytest
 
 import billow
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 HERE = Path(__file__).parent
 PROMISED = HERE / "a78eb295"  # the release whose manual still holds

@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from workflow.contract import extremes
+from workflow.data.contract import extremes
 from workflow.scoring.drift_and_power import table_lines
 from workflow.scoring.rollout_verdict import RolloutVerdict
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass, field
 from greenlet import getcurrent, greenlet
 
 from learners.peers.transport import ExchangeFailed, ExchangeTimeout, Transport, peer_disconnected
+from workflow.data.recipes import invoke
 from workflow.errors import NodeLost, PayloadLost
-from workflow.process.recipes import invoke
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,

@@ -27,7 +27,7 @@ from tests.simulation import defects
 from tests.simulation.cluster import SimulatedCluster, SimulatedTransport, Stuck
 from tests.support.robust import falsify_gram
 from tests.support.runs import small_config
-from workflow.arrays.digests import digest_of_weights
+from workflow.data.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints import snapshot
 from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.plan import plan

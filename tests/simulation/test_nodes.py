@@ -11,13 +11,13 @@ from tests.simulation.cluster import SimulatedCluster
 from tests.simulation.schedules import COLLECTIVE, Fault, Schedule, execute
 from workflow.averaging import step_table
 from workflow.averaging.blocks import StepReport
-from workflow.process.recipes import BatchRecipe
+from workflow.data.recipes import BatchRecipe
+from workflow.data.types import Batch
 from workflow.state.step_log import read_step_log
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.batches import Batches
 from workflow.training.replay.shard_server import StepDraw
 from workflow.training.replay.shard_work import BatchRefs
-from workflow.types import Batch
 
 
 def schedule(shards, **changes):

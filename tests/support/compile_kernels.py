@@ -13,7 +13,7 @@ from producers import flow, simulation
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
 from producers.solver.pic import Shape
-from workflow.arrays import scans
+from workflow.data.arrays import scans
 
 
 def compile_simulation() -> None:

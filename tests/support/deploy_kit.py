@@ -12,9 +12,9 @@ from learners.inference.loading import assemble
 from learners.networks import build_network
 from learners.state.snapshots import copy_weights
 from transforms.normalise import RunningNormaliser
-from workflow import plugins
-from workflow.evaluation.export import ExportOptions, export_contents
-from workflow.types import Box, Sample
+from workflow.commands.evaluation.export import ExportOptions, export_contents
+from workflow.data import plugins
+from workflow.data.types import Box, Sample
 
 RUNNING = {"use": f"{RunningNormaliser.__module__}:RunningNormaliser"}
 

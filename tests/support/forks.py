@@ -26,10 +26,10 @@ import pytest
 
 from tests.support.fork_template import MESSAGE_BYTES, Request
 from workflow.runtime.ray_private.fork_server_main import READ_ON_IMPORT
-from workflow.utils.descendants import SET_CHILD_SUBREAPER
+from workflow.system.process.descendants import SET_CHILD_SUBREAPER
 
 LIGHT = (
-    "workflow.cli.app",
+    "workflow.commands.cli.app",
     "workflow.driver.source.producer_main",
     "workflow.streams.readers.adios",
     "workflow.streams.writers.adios",

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import pytest
 import yaml
 
-from workflow.page.server import PageServer, listen
+from workflow.monitor.page.server import PageServer, listen
 from workflow.state.journal import Journal
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")

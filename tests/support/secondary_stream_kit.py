@@ -15,8 +15,8 @@ from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
 from producers.settings import Start
 from workflow import streams
+from workflow.data.types import Hosting
 from workflow.streams.writers.split import SplitWriter, is_not_radiation, is_radiation
-from workflow.types import Hosting
 
 PLASMA = KelvinHelmholtz(
     grid=(16, 32), particles_per_cell=4, start=Start.RANDOM, ranks=2, first_step=2, last_step=60,

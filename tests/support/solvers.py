@@ -14,7 +14,7 @@ from pathlib import Path
 from torch import nn
 
 from tests.support.command_line import started
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 OUTPUTS = 40
 WRITER = f"""

@@ -17,10 +17,7 @@ from pathlib import Path
 import numpy as np
 
 from workflow import streams
-from workflow.errors import StreamBroken
-from workflow.streams.openpmd.layout import build_layout, rank_table
-from workflow.streams.openpmd.schema import Layout
-from workflow.types import (
+from workflow.data.types import (
     CHARGE,
     ELECTRIC_FIELD,
     LENGTH,
@@ -33,6 +30,9 @@ from workflow.types import (
     StreamState,
     Unit,
 )
+from workflow.errors import StreamBroken
+from workflow.streams.openpmd.layout import build_layout, rank_table
+from workflow.streams.openpmd.schema import Layout
 
 PATIENCE_S = 60.0
 DT_S = 1.79e-16

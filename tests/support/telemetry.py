@@ -2,8 +2,8 @@
 
 import math
 
-from workflow.diagnosis.diagnoser import Diagnoser
-from workflow.diagnosis.models import load_classifier
+from workflow.monitor.diagnosis.diagnoser import Diagnoser
+from workflow.monitor.diagnosis.models import load_classifier
 
 
 class Cluster:

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.checkout import ROOT, commit_number, git
 from tests.support.schedule import CORE, TURNS, runs_in_ci
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 NEW_FILE = """
 import pytest

@@ -5,7 +5,7 @@ import pickle
 
 import pytest
 
-from workflow.utils.garbage import (
+from workflow.system.garbage import (
     PausingCollection,
     collection_paused,
     collections_spaced,

@@ -11,12 +11,12 @@ import yaml
 import billow
 from learners.reducers import Krum
 from tests.support.runs import SMALL, small_config
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.saved_objects import _Unpickler
 from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
 from workflow.migrations import names
 from workflow.migrations.metadata import current_header, current_metadata
-from workflow.utils.saved_objects import _Unpickler
 
 OLD_KEYS = [(at, old, new) for at, keys in names.KEYS.items() for old, new in keys.items()]
 OLD_PATHS = {

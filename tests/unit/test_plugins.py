@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import SMALL
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.protocols import Transform
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Transform
 
 
 class Mode(enum.Enum):

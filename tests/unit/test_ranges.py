@@ -8,10 +8,10 @@ from hypothesis import strategies as st
 from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.subsample import Subsample
-from workflow.arrays.ranges import RangeSampling, select_ranges
+from workflow.data.arrays.ranges import RangeSampling, select_ranges
+from workflow.data.types import Key
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.types import Key
 
 FEW = Subsample(particles=30, ranges=4)
 

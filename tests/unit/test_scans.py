@@ -8,10 +8,10 @@ import pytest
 
 from transforms import meshes
 from transforms.fields import Mask, NextStep
-from workflow.arrays import scans, stored
+from workflow.data.arrays import scans, stored
+from workflow.data.types import Box, Frame, Unit
+from workflow.data.windows import NOW
 from workflow.ingest import chain as chains
-from workflow.types import Box, Frame, Unit
-from workflow.windows import NOW
 
 SIDES = (12, 301)  # for NumPy, and for the kernel with a remainder
 STEP = NextStep(records=("u",))

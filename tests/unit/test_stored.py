@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from workflow.abilities import ragged
-from workflow.arrays import stored
+from workflow.data.abilities import ragged
+from workflow.data.arrays import stored
 from workflow.errors import DataError
 
 

@@ -7,9 +7,9 @@ import pytest
 
 import billow
 from transforms.phase_space import normalised_momentum
-from workflow.contract.units import parse_unit, same_unit, seconds_in
+from workflow.data.contract.units import parse_unit, same_unit, seconds_in
+from workflow.data.types import LENGTH
 from workflow.streams.array_frames import FrameBuilder
-from workflow.types import LENGTH
 
 C, CHARGE_C, ELECTRON_KG = 299792458, 1.602176634e-19, 9.1093837139e-31
 

@@ -18,9 +18,9 @@ from typing import Any, NamedTuple
 
 from workflow.averaging.plans import Replica
 from workflow.averaging.schemes import Capabilities
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
-from workflow.utils.device_errors import is_device_error
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
+from workflow.system.device_errors import is_device_error
 
 SAME_WITHIN = 2.0  # a factor between two norms of one gradient, which other kernels cannot reach
 OVERFLOW = 1e18  # a norm whose square may not be finite in float32

@@ -16,7 +16,7 @@ from workflow.averaging import schemes
 from workflow.averaging.plans import AllReducePlan, LinkCosts, Replica, direct
 from workflow.averaging.strategies import Averaging, Cheapest, Direct, Grid
 from workflow.averaging.traits import Division, RuleTraits
-from workflow.plugin_protocols import Compression, Rule
+from workflow.data.protocols import Compression, Rule
 from workflow.votes.poll import majority
 
 ALL_TO_ALL = 64  # aggregators up to which the default point-to-point schedule is the direct one

@@ -10,7 +10,7 @@ from typing import overload
 import numpy as np
 
 from workflow.averaging.blocks import StepReport
-from workflow.types import Array
+from workflow.data.types import Array
 
 MANY_RANKS = 16  # a larger group that takes the mean collectively reports in tables
 BUSY_S, GRADIENT_S, FIRST_TERM = 0, 1, 7  # columns

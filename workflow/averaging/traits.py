@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass
 
-from workflow.plugin_protocols import Rule
+from workflow.data.protocols import Rule
 
 TOLERANCES = ("max_byzantine", "trim")  # see `declared_tolerances`
 

@@ -31,7 +31,7 @@ from workflow.config.section import (
     SmallCount,
     Text,
 )
-from workflow.plugins import (
+from workflow.data.plugins import (
     MAX_SIZE,
     parse_number,
     show,

@@ -6,7 +6,7 @@ import json
 import re
 from pathlib import Path
 
-from workflow import plugins
+from workflow.data import plugins
 from workflow.errors import ConfigError
 
 _ROOT = Path(plugins.__file__).resolve().parents[1]

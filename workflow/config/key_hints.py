@@ -7,9 +7,9 @@ from typing import Any, get_args
 
 from workflow.config.section import ConfigSection
 from workflow.config.yaml import join
+from workflow.data.habits import habit_hint
+from workflow.data.plugins import suggest_name
 from workflow.migrations import names
-from workflow.plugins import suggest_name
-from workflow.utils.habits import habit_hint
 
 
 def key_hint(

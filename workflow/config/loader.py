@@ -39,11 +39,11 @@ from workflow.config.yaml import (
     plain_copy,
     read_text,
 )
+from workflow.data.habits import form_hint
+from workflow.data.plugins import explain, shorten, show
 from workflow.errors import ConfigError
 from workflow.migrations.configs import current_config
-from workflow.plugins import explain, shorten, show
-from workflow.utils.commands import billow_command
-from workflow.utils.habits import form_hint
+from workflow.system.commands import billow_command
 
 MAX_PROBLEMS = 10  # listed in one error message
 _UNION_LABEL = re.compile(r"str|constrained-\w+|.*\[.*\]")  # in pydantic's error locations

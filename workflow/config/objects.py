@@ -11,9 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
+from workflow.data import plugins, saved_objects
 from workflow.errors import ConfigError
-from workflow.utils import saved_objects
 
 GUARD = re.compile(r"""^(el)?if\b.*__name__\s*==\s*["']__main__["']""", re.MULTILINE)
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from workflow.config.yaml import join
+from workflow.data.plugins import expand_path
 from workflow.errors import ConfigError
-from workflow.plugins import expand_path
 from workflow.streams.files.engines import (
     ENDINGS,
 )

@@ -35,7 +35,7 @@ from workflow.config.section import (
 from workflow.config.source import SecondaryStreamConfig as SecondaryStreamConfig
 from workflow.config.source import SourceConfig as SourceConfig
 from workflow.config.source import StreamConfig as StreamConfig
-from workflow.plugins import (
+from workflow.data.plugins import (
     MAX_COUNT,
     MAX_REPEATS,
     MAX_SIZE,

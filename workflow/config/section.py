@@ -16,7 +16,7 @@ from pydantic import (
     field_validator,
 )
 
-from workflow.plugins import (
+from workflow.data.plugins import (
     MAX_COUNT,
     MAX_REPEATS,
     MAX_SECONDS,

@@ -21,9 +21,9 @@ import yaml
 from pydantic import BaseModel
 
 from workflow.config.objects import advice_for, as_use, is_code, plugin_values
+from workflow.data.plugins import NUMBER, parse_number, shorten, show
+from workflow.data.saved_objects import is_module
 from workflow.errors import ConfigError
-from workflow.plugins import NUMBER, parse_number, shorten, show
-from workflow.utils.saved_objects import is_module
 
 MAX_FILE_BYTES = 2**20
 MAX_DEPTH = 32

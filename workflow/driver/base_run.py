@@ -21,9 +21,12 @@ from pathlib import Path
 from typing import Any
 
 from transforms.fields import autoregressive_stage
-from workflow.abilities.model_abilities import ModelAttributes
-from workflow.contract.cloud_columns import CloudColumns
-from workflow.contract.extremes import by_channel
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.contract.cloud_columns import CloudColumns
+from workflow.data.contract.extremes import by_channel
+from workflow.data.types import Array, StreamState
+from workflow.data.windows.steps import TARGET
+from workflow.data.windows.trajectories import Spacing
 from workflow.driver import ensembles, summary
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.data_path import DataPath
@@ -45,7 +48,6 @@ from workflow.ingest.contracts import cloud_columns, spectrum_units
 from workflow.ingest.local.trained_chain import may_augment, sample_spacing
 from workflow.monitor.memory import MemorySampler
 from workflow.monitor.previews.inversion_preview import SpectrumUnits
-from workflow.process.signals import StopRequests, StopWaiting, handling
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.executor import (
     ActorHandle,
@@ -60,6 +62,12 @@ from workflow.scoring.lookup import spectrum_mirrors
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import LIMITS, Heartbeat
+from workflow.system.garbage import collection_paused, collections_spaced, existing_objects_frozen
+from workflow.system.limits import with_advice
+from workflow.system.process.signals import StopRequests, StopWaiting, handling
+from workflow.system.processes import process_identity
+from workflow.system.tracebacks import describe_error, is_explained, user_lines
+from workflow.system.warning_spool import UNLISTED
 from workflow.training.protocols import Trainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.replay.pacing import make_pacing
@@ -67,14 +75,6 @@ from workflow.training.validation.fixed_set import FixedSet
 from workflow.training.validation.neighbours import ReplaySearch
 from workflow.training.validation.previews import predicted_fields
 from workflow.training.validation.validator import Validator
-from workflow.types import Array, StreamState
-from workflow.utils.garbage import collection_paused, collections_spaced, existing_objects_frozen
-from workflow.utils.limits import with_advice
-from workflow.utils.processes import process_identity
-from workflow.utils.tracebacks import describe_error, is_explained, user_lines
-from workflow.utils.warning_spool import UNLISTED
-from workflow.windows.steps import TARGET
-from workflow.windows.trajectories import Spacing
 
 log = logging.getLogger(__name__)
 

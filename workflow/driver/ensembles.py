@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from workflow.config.loader import Config
+from workflow.data.types import Key
 from workflow.driver.checkpoints.resume import LoadedCheckpoint
-from workflow.ensemble.history import REWIND, journal_path, read_history
-from workflow.ensemble.steering import LOSS
 from workflow.errors import CheckpointError
+from workflow.ingest.ensemble.history import REWIND, journal_path, read_history
+from workflow.ingest.ensemble.steering import LOSS
 from workflow.state.journal import Journal
 from workflow.training.replay.batch_scheduler import LossListener
-from workflow.types import Key
 
 
 def rewind(config: Config, folder: Path, saved: LoadedCheckpoint | None) -> None:

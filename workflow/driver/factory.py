@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import Any
 
 from learners.replay import Shard
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.protocols import Attack
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import secondary_reader
@@ -25,7 +26,6 @@ from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.partition import ShardGroups, WindowGroups
 from workflow.ingest.scheduling.stream_join import SecondaryStream
-from workflow.plugin_protocols import Attack
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,

@@ -29,15 +29,15 @@ from pathlib import Path
 from typing import Any
 
 from workflow.config.loader import dump_config
+from workflow.data import saved_objects
 from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import encode
 from workflow.state.plugin_code import copy_code, references
-from workflow.utils import saved_objects
-from workflow.utils.commands import FROM_PYTHON, billow_command
-from workflow.utils.credentials import protect_credentials
-from workflow.utils.files import dated_path, replacing
+from workflow.system.commands import FROM_PYTHON, billow_command
+from workflow.system.credentials import protect_credentials
+from workflow.system.files import dated_path, replacing
 
 PACKAGES = ("billow", "adios2", "numba", "numpy", "ray", "torch", "safetensors")
 

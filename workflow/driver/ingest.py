@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 
-from workflow.abilities.model_abilities import ModelAttributes
-from workflow.abilities.transform_abilities import HasDetector, NormalisesByChannel, supports
 from workflow.config.loader import Config
-from workflow.contract import DataContract
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.abilities.transform_abilities import HasDetector, NormalisesByChannel, supports
+from workflow.data.contract import DataContract
 from workflow.driver.factory import ActorFactory, stores_frames
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.sources import MemberSource, Source

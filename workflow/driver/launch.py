@@ -13,6 +13,7 @@ from typing import Any
 
 from workflow.config.loader import Config, load_config, read_run_config
 from workflow.config.member_hosting import actors_compute
+from workflow.data.saved_objects import forget_changeable
 from workflow.driver.checkpoints import continuation, curriculum
 from workflow.driver.checkpoints.resume import (
     LoadedCheckpoint,
@@ -30,8 +31,8 @@ from workflow.driver.source.departure import announcing_start
 from workflow.driver.source.live_streams import LiveStreams
 from workflow.driver.undo import FolderState
 from workflow.errors import ConfigError, RunFailed
-from workflow.loggers.processes import Loggers, check_loggers
 from workflow.migrations.stored_text import keep_stored_text
+from workflow.monitor.loggers.processes import Loggers, check_loggers
 from workflow.monitor.run_warnings import holding_warnings, journaling_warnings
 from workflow.runtime.ray_private import fork_server
 from workflow.state.checkpoint import list_checkpoints
@@ -39,8 +40,7 @@ from workflow.state.run_lock import run_lock
 from workflow.state.source_facts import layout_overrides
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.openpmd.step import take_warnings
-from workflow.utils.garbage import collection_paused
-from workflow.utils.saved_objects import forget_changeable
+from workflow.system.garbage import collection_paused
 
 log = logging.getLogger(__name__)
 

@@ -31,7 +31,6 @@ from workflow.driver.planning.plan import Plan
 from workflow.driver.scaling import Scaler
 from workflow.driver.training import build_trainer
 from workflow.errors import CheckpointError, ConfigError
-from workflow.process.signals import StopWaiting
 from workflow.runtime.dispatcher import TURN_S, DriverContext
 from workflow.runtime.executor import (
     ActorHandle,
@@ -42,10 +41,11 @@ from workflow.runtime.faults import FaultInjector
 from workflow.state.checkpoint import inference_weights
 from workflow.state.plugin_code import changed_code
 from workflow.state.step_log import StepLog
+from workflow.system.commands import spelled
+from workflow.system.process.signals import StopWaiting
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
 from workflow.training.validation.new_outputs import NEWEST
-from workflow.utils.commands import spelled
 
 log = logging.getLogger(__name__)
 

@@ -7,8 +7,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from workflow.data.plugins import MAX_REPEATS
 from workflow.driver.planning.plan import Plan
-from workflow.plugins import MAX_REPEATS
 from workflow.runtime.executor import actor_index
 from workflow.state.scale_request import LearnerRange
 from workflow.training.protocols import ModelTrainer

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from workflow.data.types import Batch
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.runtime.dispatcher import DriverContext
@@ -14,7 +15,6 @@ from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.planners.pipeline import PipelinePlanner
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.stage_group import EVALUATOR, EvaluatorGroup, StageStates
-from workflow.types import Batch
 
 WHERE = "learners.stages"
 

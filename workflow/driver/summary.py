@@ -11,19 +11,19 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from workflow.data.types import Key, StreamState
 from workflow.driver.context import DataContext
 from workflow.driver.folder import write_json
 from workflow.driver.monitoring.pipeline import Pipeline
-from workflow.ensemble.report import ensemble_summary
 from workflow.errors import CheckpointError, DataError
+from workflow.ingest.ensemble.report import ensemble_summary
 from workflow.monitor.run_warnings import read_warnings
 from workflow.runtime.executor import ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import BEST, INCOMPLETE, list_checkpoints, read_metadata
 from workflow.state.journal import read_journal
 from workflow.state.ledger import PASSED_OVER, Balance, BoxOutcome
+from workflow.system.warning_spool import UNLISTED
 from workflow.training.membership.learner_group import LearnerMember
-from workflow.types import Key, StreamState
-from workflow.utils.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 

@@ -9,10 +9,10 @@ from learners.reducers.suspicion import Suspicion
 from learners.reducers.tolerance import accepts_count, rule_for_remaining
 from learners.reducers.voted import rule_tolerating
 from workflow.averaging.traits import RuleTraits
+from workflow.data.protocols import Rule
 from workflow.driver.factory import ActorFactory
 from workflow.driver.planning.plan import Plan
 from workflow.driver.stages import build_pipeline
-from workflow.plugin_protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.step_log import StepLog
 from workflow.training.carried import CarriedState

@@ -16,10 +16,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.protocols import Assignment
+from workflow.data.types import Box
 from workflow.errors import ConfigError, DataError
-from workflow.plugin_protocols import Assignment
-from workflow.types import Box
 
 BoxesByReader = dict[str, list[Box]]  # reader -> boxes, in order of their index
 

@@ -13,11 +13,11 @@ from typing import NoReturn
 
 import numpy as np
 
+from workflow.data.types import Array, Box, Member
+from workflow.data.windows import TimeWindows
 from workflow.errors import ConfigError
 from workflow.ingest.assumptions import Assumptions, Discontinuity, Evidence, Integrals
 from workflow.scoring.domain import CHANGED, ROUNDING, axis_name
-from workflow.types import Array, Box, Member
-from workflow.windows import TimeWindows
 
 PERIODIC = "learners.model.network.periodic"
 CONSERVED = "learners.model.conserved"

@@ -13,6 +13,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.types import Array, Box, Frame, Sample
+from workflow.data.windows.steps import TARGET
+from workflow.data.windows.tracks import NOW
 from workflow.ingest.sketches import projection_of
 from workflow.scoring.domain import (
     MIN_CELLS,
@@ -23,9 +26,6 @@ from workflow.scoring.domain import (
     moments_of,
     without_repeats,
 )
-from workflow.types import Array, Box, Frame, Sample
-from workflow.windows.steps import TARGET
-from workflow.windows.tracks import NOW
 
 # The factor by which a discontinuity exceeds the differences everywhere else, by their order. The
 # first shows a jump. The third also shows a kink, but a thin layer reaches a factor of ten there.

@@ -15,12 +15,12 @@ from itertools import islice
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import parameter_names, static_records
 from workflow.config.loader import Config
+from workflow.data.abilities.transform_abilities import parameter_names, static_records
+from workflow.data.protocols import Transform
+from workflow.data.types import Box, Member
 from workflow.ingest.assignments import Broadcast, build_assignment
 from workflow.ingest.chain import description as chains
-from workflow.plugin_protocols import Transform
-from workflow.types import Box, Member
 
 WINDOWS_PER_TURN = 4  # the outputs of the first give no samples
 HISTORIES_PER_TURN = 20  # the samples of the first have a padded history

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 
 from transforms.spectrum import LogSpectrum
-from workflow.abilities import transform_abilities as abilities
-from workflow.abilities.transform_abilities import (
+from workflow.data.abilities import transform_abilities as abilities
+from workflow.data.abilities.transform_abilities import (
     AdoptsUnit,
     ConvertsUnits,
     DescribesArrays,
@@ -21,7 +21,7 @@ from workflow.abilities.transform_abilities import (
     NamesParameters,
     supports,
 )
-from workflow.contract import (
+from workflow.data.contract import (
     ArrayMeaning,
     DataContract,
     Difference,
@@ -29,16 +29,16 @@ from workflow.contract import (
     differences,
     off_grid,
 )
-from workflow.contract.cloud_columns import CloudColumns
-from workflow.contract.comparison import SPACING, TOLERANCE, is_same_direction
-from workflow.contract.description import TIME
-from workflow.contract.units import unit_text
+from workflow.data.contract.cloud_columns import CloudColumns
+from workflow.data.contract.comparison import SPACING, TOLERANCE, is_same_direction
+from workflow.data.contract.description import TIME
+from workflow.data.contract.units import unit_text
+from workflow.data.protocols import Transform
+from workflow.data.types import Frame, Unit
 from workflow.errors import ConfigError
 from workflow.ingest.chain.description import is_available
 from workflow.monitor.previews.inversion_preview import SpectrumUnits
-from workflow.plugin_protocols import Transform
 from workflow.streams.openpmd.schema import AXES, DETECTOR_DIRECTION, DETECTOR_FREQUENCY, OFF_GRID
-from workflow.types import Frame, Unit
 
 log = logging.getLogger(__name__)
 

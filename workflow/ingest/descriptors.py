@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.types import Array, Descriptor, Member
 from workflow.ingest.sketches import Sketches, octaves
-from workflow.types import Array, Descriptor, Member
-from workflow.utils.prefixes import under, with_prefixes
+from workflow.system.prefixes import under, with_prefixes
 
 OUTPUTS = 5  # over which the median is taken; one bad output spoils two changes
 SINGLE = -1  # in place of the index of a member

@@ -10,10 +10,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from workflow.arrays import stored
-from workflow.arrays.stored import Source
+from workflow.data.arrays import stored
+from workflow.data.arrays.stored import Source
+from workflow.data.types import Frame, Sample
 from workflow.runtime.executor import ConcatRefs, Executor
-from workflow.types import Frame, Sample
 
 Item = TypeVar("Item", bound=Sample | Frame)
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from workflow.data.progressions import Progressions
+from workflow.data.types import Member
 from workflow.ingest.descriptors import Regime
 from workflow.ingest.partition import is_held_out
-from workflow.types import Member
-from workflow.utils.progressions import Progressions
 
 
 class HeldOutLists(list[Any]):

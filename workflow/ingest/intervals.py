@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from workflow.abilities.source_abilities import member_of
-from workflow.abilities.transform_abilities import HasDetector, supports
+from workflow.data.abilities.source_abilities import member_of
+from workflow.data.abilities.transform_abilities import HasDetector, supports
+from workflow.data.protocols import Arrival, Transform
+from workflow.data.types import Dropped, Frame
+from workflow.data.windows import Instant, OutputPeriod
+from workflow.data.windows.period import own_iteration
 from workflow.ingest import chain as chains
-from workflow.plugin_protocols import Arrival, Transform
-from workflow.types import Dropped, Frame
-from workflow.windows import Instant, OutputPeriod
-from workflow.windows.period import own_iteration
 
 
 class OutputIntervals:

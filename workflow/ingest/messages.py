@@ -22,19 +22,19 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from workflow.arrays.stored import Source
-from workflow.contract import DataContract
+from workflow.data.arrays.stored import Source
+from workflow.data.contract import DataContract
+from workflow.data.protocols import Normaliser, Transform
+from workflow.data.types import Box, Dropped, Frame, Key, Member, Sample, StreamState
+from workflow.data.windows.division import Findings, Outline
 from workflow.ingest.assumptions import Evidence
 from workflow.ingest.chain import measure
 from workflow.ingest.sample_table import SampleTable
 from workflow.ingest.sketches import Sketches
-from workflow.plugin_protocols import Normaliser, Transform
-from workflow.types import Box, Dropped, Frame, Key, Member, Sample, StreamState
-from workflow.windows.division import Findings, Outline
 
 if TYPE_CHECKING:
-    from workflow.ensemble.feeds import MakeFeed, Output
-    from workflow.plugin_protocols import Assignment
+    from workflow.data.protocols import Assignment
+    from workflow.ingest.ensemble.feeds import MakeFeed, Output
 
 Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
 Pack = Mapping[int, Any]  # the same in the driver, by group; see `detached.fetch_list`

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import MergesStacked, supports
-from workflow.plugin_protocols import Normaliser
-from workflow.types import Array
+from workflow.data.abilities.transform_abilities import MergesStacked, supports
+from workflow.data.protocols import Normaliser
+from workflow.data.types import Array
 
 Moments = Mapping[str, Array]
 Layout = tuple[tuple[str, str, tuple[int, ...]], ...]  # the name, type and shape of each array

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter
 from typing import Any
 
-from workflow.types import Box
+from workflow.data.types import Box
 
 
 class ShardGroups:

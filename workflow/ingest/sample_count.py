@@ -12,14 +12,14 @@ from functools import cache
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import static_records
+from workflow.data.abilities.transform_abilities import static_records
+from workflow.data.protocols import Transform
+from workflow.data.types import Box, Dropped, Frame
 from workflow.ingest.chain import description as chains
 from workflow.ingest.holding_out import HeldOutSelector
 from workflow.ingest.local.pipeline import DropReport
-from workflow.plugin_protocols import Transform
 from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.numbering import Stamp
-from workflow.types import Box, Dropped, Frame
 
 NO_VALUES = np.empty(0)
 BOX = Box(index=0, offset=(0,), extent=(1,))
@@ -126,7 +126,7 @@ class SampleCounter:
 @contextmanager
 def without_window_warnings() -> Iterator[None]:
     """Leave these warnings to the run, since some are about settings that are then corrected."""
-    logger = logging.getLogger("workflow.windows")
+    logger = logging.getLogger("workflow.data.windows")
     level = logger.level
     logger.setLevel(logging.ERROR)
     try:

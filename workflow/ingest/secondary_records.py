@@ -10,14 +10,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Protocol, runtime_checkable
 
-from workflow.arrays.ranges import Draw
+from workflow.data.arrays.ranges import Draw
+from workflow.data.protocols import Arrival, Transform
+from workflow.data.types import Box, Dropped, Frame
+from workflow.data.windows import Instant
 from workflow.ingest import chain as chains
-from workflow.plugin_protocols import Arrival, Transform
 from workflow.streams.openpmd.iteration import MainOutput, open_layout, records_to_copy
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import Box, Dropped, Frame
-from workflow.windows import Instant
 
 
 @runtime_checkable

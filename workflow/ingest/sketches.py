@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow.abilities.context_arrays import without_context
-from workflow.arrays import stored
-from workflow.types import Array, Frame, Sample
-from workflow.windows.steps import EDGES, POSITIONS
-from workflow.windows.tracks import NOW, STACKED
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.arrays import stored
+from workflow.data.types import Array, Frame, Sample
+from workflow.data.windows.steps import EDGES, POSITIONS
+from workflow.data.windows.tracks import NOW, STACKED
 
 BUCKETS = 32  # of a channel's projection
 CELLS = 2**13  # of a channel that are looked at

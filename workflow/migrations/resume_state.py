@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.utils.prefixes import under, with_prefixes
+from workflow.system.prefixes import under, with_prefixes
 
 
 @dataclass(frozen=True)

@@ -8,10 +8,10 @@ import re
 from pathlib import Path
 from typing import Any
 
+from workflow.data.types import Array
 from workflow.monitor.run_data import RunData
-from workflow.types import Array
-from workflow.utils.credentials import hide_credentials
-from workflow.utils.csv_cells import escape_cell
+from workflow.system.credentials import hide_credentials
+from workflow.system.csv_cells import escape_cell
 
 
 def write_csv(run: RunData, folder: Path) -> list[Path]:

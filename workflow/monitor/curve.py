@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 if TYPE_CHECKING:
     from rich.console import Console, ConsoleOptions, RenderResult

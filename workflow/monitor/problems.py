@@ -6,15 +6,15 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from workflow.diagnosis.report import Incident, stored_diagnosis
 from workflow.errors import DataError
+from workflow.monitor.diagnosis.report import Incident, stored_diagnosis
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.run_stats import EnsembleProgress, RunWarning, sanitise
 from workflow.monitor.wording import counted
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import as_int
 from workflow.state.liveness import RunStatus
-from workflow.utils.credentials import hide_in_text
+from workflow.system.credentials import hide_in_text
 
 MAX_MEMBERS = 20  # failed ones that are listed
 MAX_INCIDENTS = 20

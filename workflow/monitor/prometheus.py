@@ -11,10 +11,10 @@ from typing import get_args, get_type_hints
 
 from prometheus_client import Metric, generate_latest
 
+from workflow.data.types import StreamState
 from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.run_stats import RunStats
 from workflow.state.liveness import RunStatus
-from workflow.types import StreamState
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 RUN_STATES = get_args(get_type_hints(RunStatus)["state"])

@@ -25,7 +25,7 @@ from workflow.monitor.thumbnails import decode_thumbnail, parse_axis, to_png
 from workflow.monitor.wording import OUTCOMES, counted, intended_outcome, outcome_counts
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import as_int, number
-from workflow.utils.credentials import hide_in_yaml
+from workflow.system.credentials import hide_in_yaml
 
 LISTED_CHANGES = 20
 MOST_CONFIG = 200_000  # characters

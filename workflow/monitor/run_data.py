@@ -27,6 +27,7 @@ from typing import Any
 import numpy as np
 import yaml
 
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.migrations.configs import current_config
 from workflow.monitor.overview_reader import read_overview
@@ -36,8 +37,7 @@ from workflow.scoring.scores import verdict
 from workflow.state.journal import Event, decode
 from workflow.state.journal_reader import EventBatches, EventSearch, require_journal_files
 from workflow.state.liveness import read_summary, run_status
-from workflow.types import Array
-from workflow.utils.garbage import collection_paused
+from workflow.system.garbage import collection_paused
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")  # the journal's encoding of non-finite numbers
 EAGER_BYTES = 2**23  # a longer journal is read when a table is first used

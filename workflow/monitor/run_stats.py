@@ -30,7 +30,7 @@ from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import ACTORS, Event, as_int, number
 from workflow.state.ledger_entries import ByteCounts
 from workflow.state.simulation_wait import describe_wait
-from workflow.utils.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
+from workflow.system.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
 
 METRICS = 8  # that are compared with baselines
 NOTES = 8  # number of recent events to show

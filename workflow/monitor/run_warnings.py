@@ -17,7 +17,7 @@ from pathlib import Path
 from workflow.monitor.run_stats import WARNING, WarningList
 from workflow.state.journal import FOLDER, Journal
 from workflow.state.journal_reader import EventBatches
-from workflow.utils.warning_spool import (
+from workflow.system.warning_spool import (
     ONCE,
     SPOOL,
     UNLISTED,

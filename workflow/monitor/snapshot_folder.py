@@ -18,7 +18,7 @@ from workflow.monitor.snapshots import OtherVersion, SectionFormat, read_header,
 from workflow.state import forgetting, ledger_entries
 from workflow.state.journal import Event
 from workflow.state.journal_reader import JournalTail
-from workflow.utils.files import replacing
+from workflow.system.files import replacing
 
 log = logging.getLogger(__name__)
 

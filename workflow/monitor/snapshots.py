@@ -26,9 +26,9 @@ from typing import Any, BinaryIO, Generic, TypeVar
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.state.journal_reader import JournalTail
 from workflow.state.rollback_marks import RollbackMarks
-from workflow.types import Array
 
 VERSION = 2  # of the file's layout; each section also has a checksum of its classes
 SEQUENCES: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set}

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.state.journal import Event
-from workflow.types import Array
 
 Terms = Mapping[str, float]
 

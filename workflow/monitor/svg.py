@@ -14,7 +14,7 @@ from html import escape
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 WIDTH, HEIGHT = 860, 300  # [pixels]
 LEFT, RIGHT, TOP, BOTTOM = 96, 40, 10, 44  # margins

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from workflow.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.data.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.data.types import Array
 from workflow.monitor.run_stats import sanitise
 from workflow.state.journal import number
-from workflow.types import Array
 
 EVENT = "physics/picture"  # `step` is the iteration that it shows
 LEARNT = "learner/picture"  # `step` is the training step

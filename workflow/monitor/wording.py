@@ -34,7 +34,7 @@ def intended_outcome(reason: object) -> str:
     """Return the key in `OUTCOMES` of a frame that was dropped without any fault, or else ""."""
     if not isinstance(reason, str):
         return ""
-    from workflow.windows.tracks import FILLING, HELD_OUT  # `billow status` rarely needs it
+    from workflow.data.windows.tracks import FILLING, HELD_OUT  # `billow status` rarely needs it
 
     if reason.endswith((FILLING, HELD_OUT)):
         return "inputs"

@@ -17,12 +17,12 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
-from workflow.arrays.stored import LocalSource, Source
+from workflow.data.arrays.stored import LocalSource, Source
+from workflow.data.recipes import invoke
 from workflow.errors import BillowError, DeviceFailed, IterationSkipped, NodeLost, PayloadLost
-from workflow.process.recipes import invoke
 from workflow.runtime.waits import with_start
-from workflow.utils.backoff import Backoff
-from workflow.utils.device_errors import is_device_error
+from workflow.system.backoff import Backoff
+from workflow.system.device_errors import is_device_error
 
 FIRST_PAUSE_S = 2e-4  # of an inline run that has nothing to do
 
@@ -234,7 +234,7 @@ class Executor(Protocol):
             node: The actor.
             method: Name of the method.
             *arguments: Values, object references or RefLists. References are resolved first,
-                and then `workflow.process.recipes.Deferred` values.
+                and then `workflow.data.recipes.Deferred` values.
             payloads: Number of values that the method returns after the first.
             wait_s: Repeat the call for up to this many seconds while it returns None.
         """

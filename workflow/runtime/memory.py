@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING
 
 import psutil
 
-from workflow.process.control_groups import memory_limits
-from workflow.utils.limits import largest_store_bytes
+from workflow.system.limits import largest_store_bytes
+from workflow.system.process.control_groups import memory_limits
 
 if TYPE_CHECKING:
     from workflow.config.loader import Config

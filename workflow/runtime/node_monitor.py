@@ -24,8 +24,8 @@ from workflow.runtime.ray_folders import has_spilled, spill_problem, warn_of_mem
 from workflow.runtime.ray_private.fork_server import SERVER_MODULE
 from workflow.runtime.ray_private.worker_logs import WorkerLogs
 from workflow.runtime.store_reserve import StoreReserve
-from workflow.utils.limits import files_advice
-from workflow.utils.processes import stat_path, state_code
+from workflow.system.limits import files_advice
+from workflow.system.processes import stat_path, state_code
 
 log = logging.getLogger(__name__)
 

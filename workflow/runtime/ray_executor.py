@@ -27,9 +27,9 @@ import ray.exceptions
 from ray.experimental import get_local_object_locations
 from ray.util.metrics import Counter
 
-from workflow.arrays.stored import Source
 from workflow.config.member_hosting import actors_compute
-from workflow.diagnosis import activity
+from workflow.data.arrays.stored import Source
+from workflow.data.recipes import invoke
 from workflow.errors import (
     MISPLACED,
     ClusterLost,
@@ -40,8 +40,7 @@ from workflow.errors import (
     PayloadLost,
     StartRefused,
 )
-from workflow.process.recipes import invoke
-from workflow.process.stacks import offer_stacks, read_stacks
+from workflow.monitor.diagnosis import activity
 from workflow.runtime import memory, ray_start
 from workflow.runtime.executor import (
     ActorFuture,
@@ -76,11 +75,12 @@ from workflow.runtime.ray_variables import START_S
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.routes import writer_address
 from workflow.streams.sst.tuning import TUNABLES, reader_environment, release_freed_memory
-from workflow.utils import gpus as gpu_variables
-from workflow.utils.garbage import PausingCollection, resume_collection
-from workflow.utils.limits import check_limits
-from workflow.utils.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
-from workflow.utils.warning_spool import UNLISTED, send_warnings
+from workflow.system import gpus as gpu_variables
+from workflow.system.garbage import PausingCollection, resume_collection
+from workflow.system.limits import check_limits
+from workflow.system.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
+from workflow.system.process.stacks import offer_stacks, read_stacks
+from workflow.system.warning_spool import UNLISTED, send_warnings
 
 if TYPE_CHECKING:  # every actor imports this module, and most need neither
     from workflow.config.loader import Config

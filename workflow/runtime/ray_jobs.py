@@ -11,9 +11,9 @@ from typing import Any
 
 import ray.exceptions
 
+from workflow.data.plugins import shorten
 from workflow.errors import ConfigError
-from workflow.plugins import shorten
-from workflow.utils.install import install_command
+from workflow.system.install import install_command
 
 FOLDER = "billow_run_folder"  # a key of a job's metadata
 STOP_S = 120  # time for the last checkpoint; Ray's default is 3 s

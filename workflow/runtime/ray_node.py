@@ -18,12 +18,12 @@ import sys
 from contextlib import suppress
 
 from workflow.errors import BillowError
-from workflow.process.signals import STOPS, StopWaiting
 from workflow.runtime import memory, ray_folders, ray_start
 from workflow.runtime.placement import ROLE, SHARED, SIMULATION, TRAINING
-from workflow.utils import gpus
-from workflow.utils.descendants import owning_descendants
-from workflow.utils.network import node_address
+from workflow.system import gpus
+from workflow.system.network import node_address
+from workflow.system.process.descendants import owning_descendants
+from workflow.system.process.signals import STOPS, StopWaiting
 
 
 def main() -> None:

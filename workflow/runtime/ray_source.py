@@ -10,13 +10,13 @@ import ray
 import ray.exceptions
 from ray.experimental import get_local_object_locations, get_object_locations
 
+from workflow.data.types import Array
 from workflow.errors import PayloadLost
-from workflow.types import Array
 
 
 @dataclass(eq=False)
 class RaySource:
-    """A `workflow.arrays.stored.Source`. Ray counts its copies in all processes and objects.
+    """A `workflow.data.arrays.stored.Source`. Ray counts its copies in all processes and objects.
 
     Attributes:
         reference: The object, which the driver owns. A move replaces it with a copy, and so frees

@@ -25,17 +25,17 @@ import ray
 import ray.exceptions
 
 from workflow.errors import BillowError, ClusterLost, ConfigError, MachineLimit
-from workflow.guest import RAY_VARIABLES, variables_restored
-from workflow.process.signals import STOPS, keeping_handler
 from workflow.runtime import ray_folders
 from workflow.runtime.node_monitor import NodeMonitor
 from workflow.runtime.ray_private import guards
 from workflow.runtime.ray_private.cluster_node import StartedNode
 from workflow.runtime.ray_private.versions import is_tested
 from workflow.runtime.ray_variables import LOCAL_RAY, OWN_RAY, QUIET
-from workflow.utils import gpus, limits
-from workflow.utils.network import LOOPBACK, address_towards
-from workflow.utils.processes import search_path_variables
+from workflow.system import gpus, limits
+from workflow.system.guest import RAY_VARIABLES, variables_restored
+from workflow.system.network import LOOPBACK, address_towards
+from workflow.system.process.signals import STOPS, keeping_handler
+from workflow.system.processes import search_path_variables
 
 log = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from workflow.process.parent_death import Lifeline
-from workflow.process.spawn import spawn
-from workflow.utils.processes import PYTHON
+from workflow.system.process.parent_death import Lifeline
+from workflow.system.process.spawn import spawn
+from workflow.system.processes import PYTHON
 
 STOP_S = 10.0  # grace period between SIGTERM and SIGKILL
 

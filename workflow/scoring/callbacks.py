@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from workflow.plugin_protocols import Normaliser
+from workflow.data.protocols import Normaliser
+from workflow.data.types import Array
 from workflow.scoring.scores import EVALUATION_SAMPLES
-from workflow.types import Array
 
 METHOD = "on_validation"
 STOP = "stop"  # the key with which a callback ends the run

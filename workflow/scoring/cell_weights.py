@@ -9,13 +9,13 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import NamesParameters, ResamplesAxes, supports
-from workflow.contract import DataContract
-from workflow.contract.comparison import TOLERANCE
-from workflow.plugin_protocols import Transform
+from workflow.data.abilities.transform_abilities import NamesParameters, ResamplesAxes, supports
+from workflow.data.contract import DataContract
+from workflow.data.contract.comparison import TOLERANCE
+from workflow.data.protocols import Transform
+from workflow.data.types import Array, Box, Dimension
+from workflow.data.windows.steps import INPUT
 from workflow.scoring.field_scores import Cells
-from workflow.types import Array, Box, Dimension
-from workflow.windows.steps import INPUT
 
 LATITUDE = re.compile(r"(.*_)?lat(itude)?s?(_.*)?", re.I)
 LEVELS = re.compile(r".*(lev|depth|height|layer|pres|isobaric|sigma|altitude).*|pfull|s_rho", re.I)

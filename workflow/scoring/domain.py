@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 MIN_CELLS = 8  # along an axis
 MAX_LINES = 128  # of one frame, that are examined along an axis

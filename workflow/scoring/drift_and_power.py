@@ -9,8 +9,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.scoring.field_scores import ROUNDING
-from workflow.types import Array
 
 BANDS = ("long", "medium", "short")
 SHORTEST_CELLS = (8, 4)  # the wavelengths down to which the first two bands reach

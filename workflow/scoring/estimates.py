@@ -6,10 +6,10 @@ from collections.abc import Collection, Mapping, Sequence
 
 import numpy as np
 
-from workflow.abilities.model_abilities import ModelAttributes
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.types import Array
+from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.errors import ConfigError, DataError
-from workflow.types import Array
-from workflow.windows.steps import INPUT, POSITIONS
 
 OWN_NAMES = ("model", "mean", "nearest", "persistence", "truth")
 

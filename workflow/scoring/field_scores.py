@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.scoring.scores import crps
-from workflow.types import Array
 
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
 DOUBLE_ROUNDING = 2.0**-44

@@ -8,7 +8,7 @@ import google_crc32c
 import numpy as np
 from blake3 import blake3
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 VALUES = 2048  # of a large array that are hashed, together with a faster checksum of all
 CAPACITY = 2**16  # fingerprints that are kept of a run

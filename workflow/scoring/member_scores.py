@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from workflow.types import Array, Sample
+from workflow.data.types import Array, Sample
 
 EVENT = "validation/members"
 

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow.types import Array, Member, Sample
+from workflow.data.types import Array, Member, Sample
 
 PHASES = ("early", "middle", "late")
 KEY = "time_spans"  # in a checkpoint's validation state

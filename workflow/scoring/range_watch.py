@@ -7,7 +7,7 @@ from collections.abc import Hashable
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 OUTWARD = np.array([[-1.0], [1.0]])  # the direction in which the lowest and highest values leave
 PARTS = 4  # of a trajectory; the last three show its trend

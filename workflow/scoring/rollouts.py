@@ -17,16 +17,16 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.types import Array
+from workflow.data.windows.rollout import Rollout, latest_frame, masked_like
+from workflow.data.windows.steps import INPUT
+from workflow.data.windows.trajectories import FURTHEST, PlacedStep, SampleRollout
 from workflow.scoring.field_scores import EQUAL_CELLS, Cells, SpreadFloors, TrueField
 from workflow.scoring.range_watch import WIDEST, RangeWatch
 from workflow.scoring.rollout_verdict import ACCURATE, HorizonErrors, RolloutVerdict
 from workflow.scoring.stored_states import State, StoredStates
 from workflow.scoring.symptoms import Symptom, is_rougher, symptoms_of
-from workflow.types import Array
-from workflow.utils.tracebacks import describe_error
-from workflow.windows.rollout import Rollout, latest_frame, masked_like
-from workflow.windows.steps import INPUT
-from workflow.windows.trajectories import FURTHEST, PlacedStep, SampleRollout
+from workflow.system.tracebacks import describe_error
 
 Arrays = Mapping[str, Array]
 # From the inputs of several samples to their outputs (samples, channels, *grid), in physical units.

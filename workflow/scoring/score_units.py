@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from workflow.data.types import Array
 from workflow.scoring.scores import EVALUATION_SAMPLES
-from workflow.types import Array
 
 
 class Conversion(NamedTuple):

@@ -9,7 +9,7 @@ from statistics import NormalDist
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 TIE = 1.05  # errors within this factor of each other are equal
 NEGLIGIBLE_VRMSE = 1e-3  # loses to nothing, not even to the persistence of a steady state

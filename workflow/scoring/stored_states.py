@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Hashable, Mapping
 from typing import NamedTuple
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 TRIED = 32  # states, or up to twice as many if there are so many trajectories
 TRIED_BYTES = 2**24  # of their inputs together; one is always kept

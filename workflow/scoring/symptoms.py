@@ -6,7 +6,7 @@ from enum import StrEnum
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 DRIFT_SHARE = 0.5  # of the RMS error, for the error of the mean
 EDGE_CELLS = 2

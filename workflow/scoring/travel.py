@@ -18,7 +18,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 SIDES = {1: 4096, 2: 256, 3: 48}  # of the part of a grid that is examined
 MAX_CHANNELS = 8

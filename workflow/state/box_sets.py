@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from workflow.types import Key
+from workflow.data.types import Key
 
 SPAN = 1024  # consecutive box indices that share a mask
 

@@ -39,15 +39,15 @@ import numpy as np
 from safetensors import SafetensorError
 from safetensors.numpy import load_file
 
-from workflow.arrays.stored import Source, is_stored
+from workflow.data.arrays.stored import Source, is_stored
+from workflow.data.types import Array
 from workflow.errors import CheckpointError
 from workflow.migrations.frames import current_index
 from workflow.migrations.metadata import current_metadata
 from workflow.migrations.resume_state import upgrade_resume_state
 from workflow.state import frame_files, frame_writer
 from workflow.state.frame_files import size_and_sum as _size_and_sum
-from workflow.types import Array
-from workflow.utils.files import replacing, save_arrays
+from workflow.system.files import replacing, save_arrays
 
 log = logging.getLogger(__name__)
 

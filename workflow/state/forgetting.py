@@ -15,8 +15,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import CheckpointError
-from workflow.types import Array
 
 
 @dataclass(frozen=True)

@@ -18,10 +18,10 @@ from typing import Any, NamedTuple, cast
 
 import numpy as np
 
-from workflow.arrays import stored
-from workflow.arrays.stored import Piece, StoredArray
+from workflow.data.arrays import stored
+from workflow.data.arrays.stored import Piece, StoredArray
+from workflow.data.types import Array
 from workflow.errors import CheckpointError, PayloadLost
-from workflow.types import Array
 
 FOLDER, INDEX = "frames", "frames.json"
 CHUNK = 2**20  # bytes
@@ -96,7 +96,7 @@ def is_intact(checkpoint: Path, location: Location) -> bool:
 
 @dataclass(frozen=True)
 class FileSource:
-    """A `workflow.arrays.stored.Source` in a checkpoint. It is verified whenever it is read."""
+    """A `workflow.data.arrays.stored.Source` in a checkpoint. It is verified whenever it is read."""
 
     checkpoint: Path
     id: str

@@ -24,7 +24,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow.arrays import stored
+from workflow.data.arrays import stored
 from workflow.state import frame_files
 from workflow.state.frame_files import Location, file_of
 

@@ -32,7 +32,7 @@ import numpy as np
 import orjson
 
 from workflow.errors import DataError
-from workflow.utils.processes import process_identity
+from workflow.system.processes import process_identity
 
 log = logging.getLogger(__name__)
 

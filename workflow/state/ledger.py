@@ -29,6 +29,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array, Key
 from workflow.errors import CheckpointError
 from workflow.state.box_sets import BoxSet
 from workflow.state.checkpoint import decode_json, encode_json
@@ -45,7 +46,6 @@ from workflow.state.ledger_entries import BoxOutcome as BoxOutcome
 from workflow.state.ledger_entries import ByteCounts as ByteCounts
 from workflow.state.ledger_entries import LedgerEntry as LedgerEntry
 from workflow.state.ledger_entries import format_bytes as format_bytes
-from workflow.types import Array, Key
 
 # Checkpoints store this text as a key of `Ledger.unnumbered`, so it must not change.
 PASSED_OVER = "its queue dropped it, or no reader was there"

@@ -14,9 +14,9 @@ from functools import cache, partial
 
 import numpy as np
 
+from workflow.data.types import Array, Key
 from workflow.state.box_sets import SPAN, BoxSet, Span, locate
 from workflow.state.packed_map import PackedMap
-from workflow.types import Array, Key
 
 PRODUCED, RECEIVED, TRANSFORMED = 1, 2, 4  # flags
 FLAG_VALUES = 8  # a packed entry is flags + FLAG_VALUES * the number of its outcomes

@@ -20,7 +20,7 @@ from typing import Any, Literal
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import HEARTBEAT, Event, Journal, decode, run_file
 from workflow.state.journal_reader import lines_reversed
-from workflow.utils.processes import is_alive, machine_id, process_identity
+from workflow.system.processes import is_alive, machine_id, process_identity
 
 log = logging.getLogger(__name__)
 

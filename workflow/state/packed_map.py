@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 PAGE_ROWS = 1024
 Index = tuple[int, int, int]

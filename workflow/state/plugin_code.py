@@ -15,12 +15,12 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from workflow.contract.definitions import definition, imported_names
+from workflow.data import saved_objects
+from workflow.data.contract.definitions import definition, imported_names
+from workflow.data.plugins import SHIPPED, with_module_name
 from workflow.errors import ChangedCode
-from workflow.plugins import SHIPPED, with_module_name
 from workflow.state.libraries import editable_project, import_root, is_installed
-from workflow.utils import saved_objects
-from workflow.utils.credentials import assigns_credential
+from workflow.system.credentials import assigns_credential
 
 log = logging.getLogger(__name__)
 

@@ -21,7 +21,7 @@ from typing import Any
 from filelock import FileLock, Timeout
 
 from workflow.errors import ConfigError
-from workflow.utils.processes import is_alive, machine_id, process_identity
+from workflow.system.processes import is_alive, machine_id, process_identity
 
 log = logging.getLogger(__name__)
 

@@ -6,11 +6,11 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from workflow.contract.description import DataContract
-from workflow.contract.extremes import Extremes
+from workflow.data.contract.description import DataContract
+from workflow.data.contract.extremes import Extremes
+from workflow.data.types import Array
 from workflow.errors import CheckpointError
 from workflow.state.checkpoint import read_metadata, read_samples, read_time_windows
-from workflow.types import Array
 
 
 def source_facts(checkpoint: Path) -> dict[str, Any]:

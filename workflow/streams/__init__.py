@@ -26,6 +26,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from workflow.data.types import Series
 from workflow.streams.backpressure import Backpressure, check_backpressure
 from workflow.streams.files.engines import FORMATS
 from workflow.streams.files.foreign import refuse_foreign
@@ -40,7 +41,6 @@ from workflow.streams.readers.opening import (
     resolve_engine_path,
 )
 from workflow.streams.sst.contact import Contact
-from workflow.types import Series
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout

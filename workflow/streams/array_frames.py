@@ -13,12 +13,8 @@ from typing import Any
 
 import numpy as np
 
-from workflow.contract import off_grid
-from workflow.errors import ConfigError, DataError
-from workflow.streams.openpmd.labels import check_parameters
-from workflow.streams.openpmd.schema import AXES, DIMENSIONS, MESHES, OFF_GRID, stored_type
-from workflow.streams.openpmd.units import record_unit
-from workflow.types import (
+from workflow.data.contract import off_grid
+from workflow.data.types import (
     CHARGE,
     LENGTH,
     MASS,
@@ -31,6 +27,10 @@ from workflow.types import (
     Series,
     Unit,
 )
+from workflow.errors import ConfigError, DataError
+from workflow.streams.openpmd.labels import check_parameters
+from workflow.streams.openpmd.schema import AXES, DIMENSIONS, MESHES, OFF_GRID, stored_type
+from workflow.streams.openpmd.units import record_unit
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class FrameBuilder:
     """Checks and describes the arrays of each step. The arguments are those of `billow.Writer`.
 
     The grid is that of the largest field at first, and stays with the fields that are on it. The
-    others stay beside it; see `workflow.contract.off_grid`.
+    others stay beside it; see `workflow.data.contract.off_grid`.
     """
 
     def __init__(

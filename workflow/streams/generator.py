@@ -10,15 +10,15 @@ from typing import Any
 
 import numpy as np
 
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.protocols import Producer
+from workflow.data.types import Frame, Hosting, Series
 from workflow.errors import ConfigError, DataError
-from workflow.plugin_protocols import Producer
 from workflow.streams.array_frames import FrameBuilder
 from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.layout import GENERATOR
 from workflow.streams.openpmd.schema import off_grid_shape, record_of
-from workflow.types import Frame, Hosting, Series
 
 WHERE = "source.producer"
 GEOMETRY = ("spacing", "origin", "units")  # keys of an output that hold for the whole simulation

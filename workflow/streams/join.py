@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import Generic, NamedTuple, TypeVar
 
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.status import OVER
-from workflow.types import StreamState
 
 T = TypeVar("T")
 

@@ -15,8 +15,20 @@ from typing import TYPE_CHECKING, Literal
 
 import numpy as np
 
-from workflow.arrays.ranges import Draw, select_ranges
-from workflow.contract.off_grid import is_off_grid
+from workflow.data.arrays.ranges import Draw, select_ranges
+from workflow.data.contract.off_grid import is_off_grid
+from workflow.data.types import (
+    Array,
+    Box,
+    Domain,
+    Dropped,
+    Frame,
+    Key,
+    Missed,
+    Series,
+    StreamState,
+    Unit,
+)
 from workflow.errors import DataError, StreamError
 from workflow.streams.backpressure import BROKE, NOBODY, Backlog, Backpressure, Destination
 from workflow.streams.openpmd.boxes import check_disjoint, find_domain
@@ -35,18 +47,6 @@ from workflow.streams.openpmd.schema import (
 )
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.readers.held import require_released
-from workflow.types import (
-    Array,
-    Box,
-    Domain,
-    Dropped,
-    Frame,
-    Key,
-    Missed,
-    Series,
-    StreamState,
-    Unit,
-)
 
 if TYPE_CHECKING:
     from workflow.streams.writers.spool import Spool

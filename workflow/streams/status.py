@@ -10,8 +10,8 @@ from __future__ import annotations
 import time
 from collections import deque
 
+from workflow.data.types import StreamState
 from workflow.state.journal import Journal
-from workflow.types import StreamState
 
 OVER = (StreamState.ENDED, StreamState.PRODUCER_LOST)
 RECENT = 8  # outputs whose waits are remembered

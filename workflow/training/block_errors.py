@@ -10,10 +10,10 @@ from workflow.averaging.blocks import Fault, FaultKind
 from workflow.errors import BillowError, NodeLost, QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.system.device_errors import is_device_error
 from workflow.training.group import RankGroup, Replies
 from workflow.training.membership.error_reproducer import FailedCall, original, was_raised
 from workflow.training.membership.learner_group import LearnerGroup
-from workflow.utils.device_errors import is_device_error
 
 REPEATS = 2  # of a step whose aggregation or update raises, before the error is the user's
 

@@ -13,13 +13,13 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from workflow.averaging.blocks import Block, momentum_key
-from workflow.plugin_protocols import Rule
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import object_exists
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.membership.learner_registry import WeightShards
 from workflow.training.protocols import Load
-from workflow.types import Array
 
 
 class Observer(Protocol):

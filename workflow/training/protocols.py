@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from workflow.data.types import Array
 from workflow.errors import BillowError
 from workflow.runtime.executor import ActorHandle
 from workflow.training.group import Replies, Request
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.replay.batch_scheduler import BatchScheduler, PreparedStep
-from workflow.types import Array
 
 Load = Callable[[str], Mapping[str, Array]]  # returns a checkpoint's named arrays, or none
 

@@ -9,9 +9,10 @@ from typing import Any
 
 import numpy as np
 
-from workflow.arrays.digests import digest_of
 from workflow.averaging.traits import Division
 from workflow.config.schema import ReducerConfig
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Array
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import STARTUP_S, UNLIMITED, DriverContext, on_actor_lost
 from workflow.runtime.executor import (
@@ -24,7 +25,6 @@ from workflow.runtime.executor import (
 )
 from workflow.training.carried import CarriedState
 from workflow.training.protocols import Load
-from workflow.types import Array
 from workflow.votes.poll import majority
 
 ESSENTIAL_S = 3.0  # for a late reducer without which training stands, if it holds no state

@@ -10,11 +10,11 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from workflow.data.types import Array
 from workflow.errors import BillowError, PayloadLost
 from workflow.runtime.dispatcher import DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle, RefList, object_exists
 from workflow.training.membership.learner_group import LearnerGroup, LearnerMember
-from workflow.types import Array
 
 EVALUATOR = "evaluator"
 PATIENCE = 10  # times learners.silent_s: calls queue behind a validation, which runs on the CPU

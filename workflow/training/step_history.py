@@ -6,9 +6,9 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from workflow.data.types import Array
 from workflow.state.ledger import Ledger
 from workflow.training.replay.shard_work import PreparedStep, SampleUse
-from workflow.types import Array
 
 MIN_STEP_BYTES = 2**14  # charged for a step's references and manifests
 

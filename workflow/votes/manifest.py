@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any
 
-from workflow.arrays.digests import DIGEST_BYTES
+from workflow.data.arrays.digests import DIGEST_BYTES
 from workflow.errors import DataError
 from workflow.votes.hosts import across_hosts
 from workflow.votes.placements import Groups, Placement, shuffled

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from workflow.types import Array
+from workflow.data.types import Array
 
 
 @dataclass(frozen=True, kw_only=True)

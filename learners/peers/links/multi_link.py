@@ -32,7 +32,7 @@ from learners.peers.transport import (
     peer_disconnected,
 )
 from workflow.averaging.schemes import GroupSpec
-from workflow.utils import tcp
+from workflow.system import tcp
 
 FIRST_RETRY_S = 0.005
 LAST_RETRY_S = 0.5

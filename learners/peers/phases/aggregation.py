@@ -18,8 +18,8 @@ from learners.reducers.angles import LARGE, SMALL, mirrored
 from learners.reducers.tensors import Rows
 from learners.runtime import devices
 from learners.runtime.environment import gpu_products, torch_threads
-from workflow.plugin_protocols import Rule
-from workflow.types import Array
+from workflow.data.protocols import Rule
+from workflow.data.types import Array
 
 Owners = tuple[int, ...]
 ChunkRows = Mapping[Chunk, Rows]  # that range of every gradient

@@ -19,8 +19,8 @@ from torch import Tensor
 from learners.peers.chunks import Chunk
 from learners.peers.phases.aggregation import ChunkRows, Finding, Owners
 from learners.runtime import devices
-from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Claim, ClaimKind, Contribution
+from workflow.data.arrays.digests import digest_of
 
 ROUNDING = 1e-5  # between two aggregators' results, relative to the norm of a usual gradient
 LINE = 4096  # values with distinct keys

@@ -10,7 +10,7 @@ from torch import Tensor
 from learners.peers.agreement import AllGather
 from learners.peers.chunks import Chunk
 from learners.peers.transport import Exchanges, Messages, Routes, Transport
-from workflow.types import Array
+from workflow.data.types import Array
 
 
 class Gather:

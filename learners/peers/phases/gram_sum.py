@@ -25,9 +25,9 @@ import numpy as np
 from learners.peers.agreement import Mailbox
 from learners.peers.phases.aggregation import Owners
 from learners.peers.transport import Exchanges, Transport
-from workflow.arrays.digests import digest_of
 from workflow.averaging.blocks import Claim, ClaimKind
-from workflow.types import Array
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Array
 
 ROUNDING = 1e-11  # of the product of two norms; other processors add in another order
 

@@ -15,7 +15,7 @@ import numpy as np
 
 from learners.peers.phases.aggregation import NO_FINDING, Finding, Owners
 from workflow.averaging.blocks import Contribution
-from workflow.types import Array
+from workflow.data.types import Array
 
 CHECKSUM, FAILURE, FIRST_LOSS = range(3)
 WORD_BITS = 64

@@ -24,7 +24,7 @@ from torch import Tensor
 
 from learners.peers.step_checks import squared_norm
 from workflow.averaging.blocks import momentum_key
-from workflow.types import Array
+from workflow.data.types import Array
 
 RESIDUAL = "residual 1"  # key of the array in a checkpoint, with its version
 OUTLYING = 4.0  # times the norm that the update leads one to expect of a gradient

@@ -16,8 +16,8 @@ from learners.peers import worker
 from learners.torch_optim import InverseSquareRoot, Scheduled
 from tests.support.plugins import bad_samples
 from tests.support.robust import config, events
+from workflow.data.plugins import Call
 from workflow.errors import NodeLost
-from workflow.plugins import Call
 
 SOAP = "learners.optimizer={use: 'learners.optimizers:Soap', lr: 0.01}"
 ADAM = "learners.optimizer={use: 'learners.optimizers:Adam', lr: 0.01}"

@@ -10,7 +10,7 @@ from learners.peers import chunks
 from learners.peers.in_process import InProcessTransport
 from learners.reducers.reducer import Reducer
 from tests.support.runs import SMALL
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.errors import ConfigError
 
 SHORT = ("limits.max_steps=6", "replay.batches_per_sample=8", "learners.count=4")

@@ -11,7 +11,7 @@ from learners.reducers.tolerance import rule_for_remaining, with_tolerance
 from tests.support.plugins.bad_samples import config
 from tests.support.robust import events
 from workflow.averaging.traits import tolerated_faults
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 TROUBLES = {
     "outlier": "source.producer.outlier=300",

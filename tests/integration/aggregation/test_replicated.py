@@ -3,8 +3,8 @@
 import pytest
 
 from learners.reducers.replica import digest_of_update, find_by_digest
+from workflow.data.types import Update
 from workflow.errors import ConfigError, DataError, QuorumError
-from workflow.types import Update
 
 SHORT = "source.producer.last_step=30"
 FLIP = "{use: 'learners.attacks:SignFlip', scale: 10}"

@@ -1,1 +1,1 @@
-"""Integration tests of `workflow.cli`."""
+"""Integration tests of `workflow.commands.cli`."""

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from workflow.cli import doctor
-from workflow.cli.app import main
+from workflow.commands.cli import doctor
+from workflow.commands.cli.app import main
 
 ROOT = Path(__file__).parents[3]
 LAPTOP = str(ROOT / "configs" / "khi-laptop.yaml")
@@ -149,7 +149,15 @@ def test_an_inline_run_ends_with_exit_code_0_and_can_be_watched(capsys, tmp_path
 @pytest.mark.medium
 def test_an_interrupted_run_checkpoints_and_exits_with_130(tmp_path):
     out = tmp_path / "run"
-    command = [sys.executable, "-m", "workflow.cli", "run", RECORDING, "--plain", "--inline"]
+    command = [
+        sys.executable,
+        "-m",
+        "workflow.commands.cli",
+        "run",
+        RECORDING,
+        "--plain",
+        "--inline",
+    ]
     command += ["source.producer.repeat=1000", "--out", str(out)]
     process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     journal = out / "journal" / "run.jsonl"
@@ -171,7 +179,7 @@ def test_an_interrupted_run_checkpoints_and_exits_with_130(tmp_path):
 @pytest.mark.slow
 def test_the_doctor_finds_this_machine_fit():
     done = subprocess.run(
-        [sys.executable, "-m", "workflow.cli", "doctor"],
+        [sys.executable, "-m", "workflow.commands.cli", "doctor"],
         capture_output=True,
         text=True,
         timeout=150,
@@ -189,7 +197,7 @@ def test_b13_an_adios2_that_cannot_stream_is_told_by_the_doctor(monkeypatch):
 
 def test_nobody_need_read_to_the_end():
     """As in `billow schema | head -1`, with a reader that leaves at once."""
-    command = [sys.executable, "-m", "workflow.cli", "schema"]
+    command = [sys.executable, "-m", "workflow.commands.cli", "schema"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         process.stdout.close()
         assert process.stderr.read() == b""

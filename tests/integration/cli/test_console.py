@@ -11,9 +11,9 @@ import pytest
 
 import billow
 from tests.support.terminal import on_a_terminal
-from workflow.cli.app import _parse, _parser, main
+from workflow.commands.cli.app import _parse, _parser, main
 from workflow.config.examples import example_names, example_text
-from workflow.process.signals import REPEAT_S
+from workflow.system.process.signals import REPEAT_S
 
 CODE = """\
 import contextlib, logging, time, warnings

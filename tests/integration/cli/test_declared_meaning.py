@@ -8,10 +8,10 @@ import yaml
 
 import billow
 from tests.support.sources.array_files import netCDF4, write_hdf5
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.monitor.previews.field_previews import field_previews
 from workflow.state.journal import read_journal
-from workflow.suggestion.layouts.infer import infer_layout
+from workflow.streams.layout_inference.infer import infer_layout
 
 SIZES = {"t": 6, "x": 8, "y": 6, "z": 16}
 METRIC = dict.fromkeys(["g11", "g22", "g33", "g12", "g13", "g23"], "xy")

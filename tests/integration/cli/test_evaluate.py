@@ -9,12 +9,13 @@ import yaml
 import billow
 from learners.evaluation.regions import regions
 from tests.unit.learners.test_regions import SHORT
-from workflow import plugins, streams
-from workflow.cli.app import main
+from workflow import streams
+from workflow.commands.cli.app import main
+from workflow.commands.evaluation.evaluate import TrainedRun, make_samples
 from workflow.config.loader import read_config
-from workflow.evaluation.evaluate import TrainedRun, make_samples
-from workflow.types import Hosting
-from workflow.utils.progress import Progress
+from workflow.data import plugins
+from workflow.data.types import Hosting
+from workflow.system.progress import Progress
 
 ROOT = Path(__file__).parents[3]
 GROWTH = ROOT / "configs" / "data" / "picongpu_khi2d_growth.bp5"

@@ -12,7 +12,7 @@ import billow
 from learners.learner import TorchLearner
 from producers.recording import Recording
 from tests.support.sources.foreign_series import config_for, write_series
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 
 @pytest.fixture(scope="module")

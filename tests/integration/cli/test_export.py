@@ -14,8 +14,8 @@ from safetensors.numpy import load_file, save_file
 from learners.inference.loading import load
 from learners.state.snapshots import copy_weights
 from tests.support.runs import SMALL, run_in
-from workflow.arrays.digests import digest_of
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.data.arrays.digests import digest_of
 from workflow.errors import CheckpointError, DataError
 
 ROOT = Path(__file__).parents[3]
@@ -107,7 +107,10 @@ def test_others_may_read_what_is_exported_as_any_file_of_the_user(trained, tmp_p
         (None, "damaged"),
         ("{", "damaged"),
         ("{}", "damaged"),
-        ('{"model": {"use": "learners.surrogate:Path"}, "normaliser": null}', "is not a model"),
+        (
+            '{"model": {"use": "learners.inference.surrogate:Path"}, "normaliser": null}',
+            "is not a model",
+        ),
     ],
 )
 def test_a_damaged_header_is_told(trained, tmp_path, about, says):

@@ -11,13 +11,13 @@ import yaml
 
 import billow
 from tests.support.sources.foreign_series import write_series
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.evaluation.evaluate import find_trained_run, make_samples
+from workflow.commands.inference.source import Source
 from workflow.driver.checks import dry_run
 from workflow.driver.launch import load_plan
-from workflow.evaluation.evaluate import find_trained_run, make_samples
-from workflow.inference.source import Source
 from workflow.ingest.local.offline import find_recordings
-from workflow.utils.progress import Progress
+from workflow.system.progress import Progress
 
 STEPS = 6
 CHAIN = [

@@ -9,8 +9,8 @@ import yaml
 
 import billow
 from learners.graph_network import GraphNetwork
-from workflow import plugins
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.data import plugins
 
 
 class Plain:

@@ -4,7 +4,7 @@ import pytest
 
 import billow
 from tests.integration.ensemble.test_text_parameters import config_of
-from workflow.cli.app import _parse
+from workflow.commands.cli.app import _parse
 
 pytestmark = pytest.mark.slow
 CONFIG = config_of({}, ["rate"])

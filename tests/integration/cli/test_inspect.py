@@ -4,7 +4,7 @@ import pytest
 
 import billow
 from tests.support.sources.foreign_series import RECORDS, write_series
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.config.examples import EXAMPLES_FOLDER
 
 

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import billow
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver.checkpoints.resume import find, prepare_folder
 from workflow.errors import CheckpointError
 from workflow.state.journal import Journal

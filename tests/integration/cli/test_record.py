@@ -11,7 +11,7 @@ import zarr
 
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.types import StreamState
+from workflow.data.types import StreamState
 
 pytestmark = pytest.mark.slow
 
@@ -37,7 +37,7 @@ class Processes:
         return process
 
     def billow(self, *arguments):
-        return self._start("-m", "workflow.cli", *arguments)
+        return self._start("-m", "workflow.commands.cli", *arguments)
 
     def writer(self, how, path, readers):
         """A simulation that waits for so many readers."""

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.errors import NodeLost
 
 SHORT = "source.producer.last_step=40"

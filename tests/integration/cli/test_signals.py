@@ -15,10 +15,10 @@ import billow
 from learners.learner import TorchLearner
 from tests.support.command_line import started, wait_for_event, wait_until
 from tests.support.sources.foreign_series import config_for, write_series
-from workflow.cli.app import main
-from workflow.process.signals import STOPS
+from workflow.commands.cli.app import main
 from workflow.state.liveness import run_status
-from workflow.utils.processes import is_alive
+from workflow.system.process.signals import STOPS
+from workflow.system.processes import is_alive
 
 ENDLESS = ("limits.steps_after_end=100000", "learners.count=1", "transforms.count=1")
 

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from workflow import streams
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.data.types import Frame, StreamState
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
-from workflow.types import Frame, StreamState
 
 pytestmark = pytest.mark.slow
 
@@ -81,7 +81,15 @@ class Simulation:
     def __init__(self, tmp_path, *options):
         self.energies = tmp_path / "long.energies.csv"
         course = ["source.producer.first_step=0", "source.producer.last_step=10000000"]
-        command = [sys.executable, "-m", "workflow.cli", "simulate", LAPTOP, *SMALL, *course]
+        command = [
+            sys.executable,
+            "-m",
+            "workflow.commands.cli",
+            "simulate",
+            LAPTOP,
+            *SMALL,
+            *course,
+        ]
         self.process = subprocess.Popen(
             [*command, "--plain", *options],
             stdout=subprocess.PIPE,
@@ -148,7 +156,7 @@ def test_an_interruption_ends_cleanly_with_what_there_is(long_simulation, tmp_pa
 def test_a_reader_takes_the_stream_of_a_simulation(capsys, monkeypatch, tmp_path):
     contact = tmp_path / "khi.sst"
     course = ["source.producer.first_step=0", "source.producer.last_step=20"]
-    command = [sys.executable, "-m", "workflow.cli", "simulate", LAPTOP, *SMALL, *course]
+    command = [sys.executable, "-m", "workflow.commands.cli", "simulate", LAPTOP, *SMALL, *course]
     process = subprocess.Popen(
         [*command, "--stream", str(contact)],
         stdout=subprocess.PIPE,

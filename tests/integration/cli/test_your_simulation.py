@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 ROOT = Path(__file__).parents[3]
 RECORDING = ROOT / "configs" / "data" / "picongpu_khi2d_growth.bp5"
@@ -31,7 +31,7 @@ def test_a_first_try_on_a_live_stream_in_one_thread(mine, capsys):
     """Its two transforms would wait for each other: one reads."""
     assert main(["check", "mine.yaml"]) == 0
     assert "a run waits 60 s for it" in capsys.readouterr().out.replace("\n", " ")
-    command = [sys.executable, "-m", "workflow.cli", "replay", str(RECORDING), "--plain"]
+    command = [sys.executable, "-m", "workflow.commands.cli", "replay", str(RECORDING), "--plain"]
     command += ["--stream", str(mine), "--every", "0.5"]  # so that it outlasts the run
     with subprocess.Popen(command, cwd=ROOT) as writer:
         try:

@@ -8,7 +8,7 @@ import numpy as np
 import xarray as xr
 
 import billow
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 NEXT = {"use": "transforms.fields:NextStep", "records": ["u"]}
 PARAMETERS = {"use": "transforms.fields:Parameters", "append_to": "input"}

@@ -25,8 +25,8 @@ from tests.integration.contract.kit import (
     waves,
     write,
 )
-from workflow.cli.app import main
-from workflow.evaluation.checkpoint_samples import held_out_samples
+from workflow.commands.cli.app import main
+from workflow.commands.evaluation.checkpoint_samples import held_out_samples
 from workflow.state.checkpoint import list_checkpoints
 
 TWO_LEVELS = {**LAZY, "out_channels": 2}

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import billow
-from learners.deploy.onnx_file import open_session
+from learners.inference.onnx_file import open_session
 from tests.integration.contract.kit import command, config, run, waves, write
 
 GATED = {"use": "learners.gated_net:GatedNet", "channels": 1, "width": 2, "periodic": True}

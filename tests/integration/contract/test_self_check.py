@@ -10,7 +10,7 @@ import pytest
 
 import billow
 from tests.integration.contract.kit import NEXT, SEEN, SPY, config, run, waves, write
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.checkpoint import FACTS, list_checkpoints, read_metadata
 
 MINE = """
@@ -260,5 +260,5 @@ def test_later_weights_of_a_loaded_model_are_not_checked_again(edit, monkeypatch
     train()
     model = billow.load_model("run", trust="checked")
     billow.resume("run", "limits.max_steps=5", inline=True)
-    monkeypatch.delattr("learners.surrogate.verify_model")
+    monkeypatch.delattr("learners.inference.surrogate.verify_model")
     assert model.latest().about["step"] == 5

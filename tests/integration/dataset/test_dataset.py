@@ -18,9 +18,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 import billow
 from tests.support.runs import SMALL
-from workflow.dataset.launch import dataset_config
+from workflow.driver.dataset.launch import dataset_config
 from workflow.state.journal import read_journal
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:This DataLoader will create", "ignore:.*use of fork:DeprecationWarning"

@@ -8,7 +8,7 @@ import pytest
 import billow
 from tests.integration.dataset.test_dataset import python
 from tests.support.plugins.slow_parts import SECONDS, open_slow_stream
-from workflow.cli.display.final_block import print_summary
+from workflow.commands.cli.display.final_block import print_summary
 from workflow.state.bottleneck import STAGES
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from benchmarks.faults.mean_learner import Learner
 from learners.replay import Shard
 from tests.support.runs import use_single_steps
 from transforms.normalise import RunningNormaliser
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver import launch
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint

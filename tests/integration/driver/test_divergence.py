@@ -13,10 +13,10 @@ from safetensors.numpy import load_file
 
 import billow
 from tests.support.user_code import HERE, wave_config
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver.checkpoints.checkpointer import Checkpointer
+from workflow.monitor.page.state import PageState
 from workflow.monitor.report_html import render_report
-from workflow.page.state import PageState
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 from workflow.state.divergence import DIVERGED_FACTOR, has_risen
 

@@ -16,10 +16,10 @@ import pytest
 
 import billow
 from tests.support.programs import struck_run, wave_solver
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.state.liveness import read_summary
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
 
 SIDES = {"whole": 32, "patches": 512}  # from 1 MiB, `init` limits what checkpoints write
 PHASES = DURING, AFTER, FINAL = "during the stream", "after the end", "in the final validation"

@@ -9,7 +9,7 @@ import pytest
 
 from learners.replay import Shard
 from tests.support.runs import run_in
-from workflow.arrays import stored
+from workflow.data.arrays import stored
 from workflow.training.replay.replay_shards import OFTEN
 from workflow.training.replay.shard_server import ShardServer
 

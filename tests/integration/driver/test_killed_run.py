@@ -15,7 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 import billow
 from tests.support.runs import SMALL
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.journal import read_journal
 
 ROOT = Path(__file__).parents[3]

@@ -8,12 +8,12 @@ import pytest
 from tests.support import stream_kit as kit
 from tests.support.runs import SMALL, small_config
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.driver.folder import describe_run
 from workflow.driver.planning.plan import plan
 from workflow.driver.source.recording import SubprocessRecorders, make_recorders
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.sst.contact import Contact
-from workflow.types import StreamState
 
 
 def learn_from(archive):

@@ -17,7 +17,7 @@ from learners.learner import TorchLearner
 from learners.replay import Shard
 from tests.support.programs.interrupted_run import strike
 from tests.support.runs import SMALL, run_in
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver.checkpoints.resume import WENT_BY, find, prepare_folder
 from workflow.errors import DataError
 from workflow.state.checkpoint import list_checkpoints
@@ -211,7 +211,7 @@ def test_a_live_stream_goes_on_with_what_comes_and_the_gap_is_counted(tmp_path):
     config, folder = tmp_path / "small.yaml", tmp_path / "run"
     config.write_text(SMALL)
     contact = tmp_path / "theirs.sst"
-    command = [sys.executable, "-m", "workflow.cli", "simulate", str(config), "--plain"]
+    command = [sys.executable, "-m", "workflow.commands.cli", "simulate", str(config), "--plain"]
     command += ["--stream", str(contact), "source.stream={on_no_reader: drop}"]
     command += ["source.producer.last_step=1000000", "source.producer.pace_s=0.05"]
     theirs = {"cwd": tmp_path, "env": {**os.environ, "PYTHONPATH": str(ROOT)}}

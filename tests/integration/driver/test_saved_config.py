@@ -9,7 +9,7 @@ import yaml
 
 import billow
 from tests.integration.contract.kit import waves, write
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.config.loader import dump_config, dump_given, read_run_config
 from workflow.driver.launch import load_plan
 

@@ -13,11 +13,11 @@ import pytest
 
 import billow
 from learners.learner import TorchLearner
-from workflow.arrays.digests import digest_of_weights
+from workflow.data.arrays.digests import digest_of_weights
 from workflow.driver.checkpoints import storage
 from workflow.errors import RunFailed
-from workflow.process import signals
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
+from workflow.system.process import signals
 
 
 def before_step(monkeypatch, step, action):

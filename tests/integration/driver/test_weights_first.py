@@ -17,7 +17,8 @@ from learners.replay import Shard
 from tests.integration.driver.test_checkpoint_safety import fail_once, names
 from tests.support.plugins.large_frames import write_config
 from tests.support.runs import run_in, use_single_steps
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.data.windows import TimeWindows
 from workflow.errors import ClusterLost, NodeLost, QuorumError, StreamError
 from workflow.runtime.executor import InlineExecutor
 from workflow.state import frame_files, frame_writer
@@ -30,7 +31,6 @@ from workflow.state.checkpoint import (
     verify_checkpoint,
 )
 from workflow.state.run_lock import LOCK
-from workflow.windows import TimeWindows
 
 NO_RESTARTS = "learners.max_restarts=0"
 ONE_LEARNER = "learners.count=1", "replay.micro_batches=2"

@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 from workflow import streams
+from workflow.data.types import Box, Frame, Grid, Series, Unit
 from workflow.errors import DataError
-from workflow.types import Box, Frame, Grid, Series, Unit
 
 UNITS = dict.fromkeys(("T", "alpha"), Unit(si=1.0))
 GRID = Grid(shape=(4, 12), spacing_m=(1.0, 1.0))

@@ -13,13 +13,13 @@ from tests.integration.ensemble.test_generators import SIX, config, same_result
 from tests.support.runs import use_single_steps
 from tests.support.sources import generators
 from transforms.fields import NextStep
-from workflow.ensemble import feeds
-from workflow.ensemble.design import MemberSpec
-from workflow.ensemble.feeds import LayoutOpener, open_layout
-from workflow.ensemble.producer_feed import ProducerFeed
+from workflow.data.tiles import tiled
 from workflow.ingest.actors import member_actor
+from workflow.ingest.ensemble import feeds
+from workflow.ingest.ensemble.design import MemberSpec
+from workflow.ingest.ensemble.feeds import LayoutOpener, open_layout
+from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.messages import MemberRequest
-from workflow.ingest.tiles import tiled
 from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.step import StreamWarnings
 

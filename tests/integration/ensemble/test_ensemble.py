@@ -13,14 +13,14 @@ import pytest
 import billow
 from tests.support.sources import ensemble_kit
 from workflow.driver.launch import load_plan
-from workflow.ensemble.design import Design
-from workflow.ensemble.feeds import open_layout
-from workflow.ensemble.history import journal_path, read_history
-from workflow.ensemble.multiplexer import Multiplexer
 from workflow.errors import NodeLost
+from workflow.ingest.ensemble.design import Design
+from workflow.ingest.ensemble.feeds import open_layout
+from workflow.ingest.ensemble.history import journal_path, read_history
+from workflow.ingest.ensemble.multiplexer import Multiplexer
 from workflow.state.journal import read_journal
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.utils.processes import is_alive, python_environment
+from workflow.system.processes import is_alive, python_environment
 
 UNIT = {"min": 0, "max": 1}
 SIX = {"a": [0, 1, 2, 3, 4, 5]}

@@ -14,21 +14,21 @@ from learners.supervised import Supervised
 from tests.support.runs import use_single_steps
 from tests.support.sources import generators
 from transforms.fields import NextStep
+from workflow.data.types import Hosting
 from workflow.driver.checks.dry_run import dry_run
 from workflow.driver.folder import make_run_folder
 from workflow.driver.launch import load_plan
 from workflow.driver.run import Run
-from workflow.ensemble.feeds import open_layout
-from workflow.ensemble.history import journal_path
 from workflow.errors import NodeLost
 from workflow.ingest.actors.member_actor import BURST, MemberActor
+from workflow.ingest.ensemble.feeds import open_layout
+from workflow.ingest.ensemble.history import journal_path
 from workflow.state.journal import read_journal
 from workflow.streams.generator import build_producer
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import Hosting
-from workflow.utils.garbage import collection_paused
-from workflow.utils.processes import python_environment
+from workflow.system.garbage import collection_paused
+from workflow.system.processes import python_environment
 
 SIX = {"parameters": {"a": [0, 1, 2, 3, 4, 5]}, "concurrency": 2}
 SCRIPT = """

@@ -8,12 +8,12 @@ from contextlib import closing
 
 import pytest
 
-from workflow.ensemble import live_feed
-from workflow.ensemble.idle_helpers import close_idle_helpers
+from workflow.data.types import StreamState
 from workflow.errors import NodeLost
+from workflow.ingest.ensemble import live_feed
+from workflow.ingest.ensemble.idle_helpers import close_idle_helpers
 from workflow.streams.status import OVER
-from workflow.types import StreamState
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 MEMBER = """
 import billow, numpy

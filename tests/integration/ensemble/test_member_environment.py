@@ -8,7 +8,7 @@ import pytest
 
 import billow
 from tests.integration.ensemble.test_backlog import config
-from workflow.utils.processes import USER_PYTHONPATH, search_path_variables, user_environment
+from workflow.system.processes import USER_PYTHONPATH, search_path_variables, user_environment
 
 STANDARD_LIBRARY = str(Path(os.__file__).parent)
 PACKAGES = str(Path(np.__file__).parents[1])

@@ -9,8 +9,8 @@ import psutil
 import pytest
 
 import billow
-from workflow.ensemble.history import read_history
-from workflow.ensemble.multiplexer import Multiplexer
+from workflow.ingest.ensemble.history import read_history
+from workflow.ingest.ensemble.multiplexer import Multiplexer
 
 HEATINGS = [1, 2, 3, 4, 5]
 medium = pytest.mark.medium
@@ -44,9 +44,9 @@ def published(limit=None, **arguments):
 
 @pytest.fixture(params=["short", pytest.param("long", marks=medium)])
 def length(request, monkeypatch):
-    monkeypatch.setattr("workflow.ensemble.member_isolation.AHEAD_S", 1e9)
+    monkeypatch.setattr("workflow.ingest.ensemble.member_isolation.AHEAD_S", 1e9)
     if request.param == "long":
-        monkeypatch.setattr("workflow.ensemble.member_isolation.AHEAD_BYTES", 100)
+        monkeypatch.setattr("workflow.ingest.ensemble.member_isolation.AHEAD_BYTES", 100)
     return request.param
 
 
@@ -68,7 +68,7 @@ def test_short_members_may_use_one_scratch_file():
 
 @medium
 def test_endless_members_begin_and_are_closed(monkeypatch):
-    monkeypatch.setattr("workflow.ensemble.member_isolation.AHEAD_S", 0.0)
+    monkeypatch.setattr("workflow.ingest.ensemble.member_isolation.AHEAD_S", 0.0)
     outputs = published(9, place="module", outputs=10**12)
     assert [value for _, _, value, _ in outputs] == [0, 0, 0, 1, 2, 3, 2, 4, 6]
     assert sorted(map(str, Path().glob("closed-*"))) == ["closed-1", "closed-2", "closed-3"]
@@ -83,6 +83,6 @@ def test_a_member_that_fails_keeps_its_earlier_outputs(length, caplog):
 
 @medium
 def test_a_crash_of_a_helper_fails_only_its_member(monkeypatch, caplog):
-    monkeypatch.setattr("workflow.ensemble.member_isolation.AHEAD_BYTES", 100)
+    monkeypatch.setattr("workflow.ingest.ensemble.member_isolation.AHEAD_BYTES", 100)
     assert len(published(place="module", ending="crash")) == 4 * 40 + 3
     assert "member 1 failed: its process has ended (exit code 7)" in caplog.text

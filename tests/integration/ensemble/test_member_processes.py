@@ -5,7 +5,7 @@ import pytest
 import billow
 from tests.integration.ensemble.test_generators import config
 from tests.support.sources import generators
-from workflow.utils import gpus
+from workflow.system import gpus
 
 
 @pytest.mark.slow

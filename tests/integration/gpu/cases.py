@@ -21,11 +21,11 @@ from tests.integration.research import kit, test_callbacks
 from tests.support import robust
 from tests.support.gpu.stand_in import counts
 from tests.support.runs import run_in
-from workflow import plugins
 from workflow.averaging.blocks import Block, Contribution
 from workflow.averaging.schemes import GroupSpec
-from workflow.cli.app import main
-from workflow.types import Batch
+from workflow.commands.cli.app import main
+from workflow.data import plugins
+from workflow.data.types import Batch
 
 UNET = {"use": "learners.unet:UNet", "channels": 2, "history": 1, "width": 4}
 

@@ -14,9 +14,9 @@ from tests.integration.gpu.cases import Group, batch, supervised
 from tests.support.gpu.stand_in import GPU, calls, counts
 from tests.support.runs import small_config
 from transforms.channel_normaliser import ChannelNormaliser
-from workflow.arrays import stored
+from workflow.data.arrays import stored
+from workflow.data.recipes import BatchRecipe, RawSamples
 from workflow.driver.planning.adapters import learner_options
-from workflow.process.recipes import BatchRecipe, RawSamples
 
 
 class Spy(nn.Conv2d):

@@ -5,7 +5,7 @@ import numpy as np
 from torch import nn
 
 import billow
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 PERIOD = 5
 NEXT_STEP = [{"use": "transforms.fields:NextStep", "records": ["u"], "history": 2}]

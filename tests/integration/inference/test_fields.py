@@ -28,13 +28,13 @@ from tests.integration.inference.cases import (
     write,
 )
 from transforms.fields import Channels
-from workflow.arrays import stored
-from workflow.cli.app import main
-from workflow.inference.pool import ActorPool
-from workflow.inference.run import Summary
-from workflow.inference.source import IterationQueue, Source
+from workflow.commands.cli.app import main
+from workflow.commands.inference.pool import ActorPool
+from workflow.commands.inference.run import Summary
+from workflow.commands.inference.source import IterationQueue, Source
+from workflow.data.arrays import stored
 from workflow.state.checkpoint import list_checkpoints
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 RELEASED = Path(__file__).parents[2] / "released" / "predictions-format-1" / "wave.bp5"
 

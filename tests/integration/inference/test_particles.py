@@ -10,10 +10,10 @@ from scipy.constants import c, m_e
 import billow
 from learners.deploy.safetensors_file import export
 from tests.integration.inference.cases import infer
-from workflow.cli.app import main
-from workflow.evaluation.evaluate import find_trained_run, make_samples
+from workflow.commands.cli.app import main
+from workflow.commands.evaluation.evaluate import find_trained_run, make_samples
 from workflow.streams import describe
-from workflow.utils.progress import Progress
+from workflow.system.progress import Progress
 
 pytestmark = pytest.mark.slow
 

@@ -8,11 +8,11 @@ import pytest
 import yaml
 
 import billow
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.suggestion.readers import choose_readers
+from workflow.data.types import Box
 from workflow.ingest.box_choice import BoxChoice
 from workflow.state.journal import read_journal, run_file
-from workflow.suggestion.readers import choose_readers
-from workflow.types import Box
 
 BOXES, OUTPUTS = 24, 40
 

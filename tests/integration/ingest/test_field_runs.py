@@ -11,7 +11,7 @@ import pytest
 
 import billow
 from tests.support.command_line import started
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver.checkpoints import resume
 
 ROOT = Path(__file__).parents[3]

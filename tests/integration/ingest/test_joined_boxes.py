@@ -7,10 +7,10 @@ import openpmd_api
 import pytest
 
 from workflow import streams
-from workflow.ensemble.joined_feed import finished_feed
+from workflow.data.tiles import tiled
 from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
+from workflow.ingest.ensemble.joined_feed import finished_feed
 from workflow.ingest.local.offline import read_frames
-from workflow.ingest.tiles import tiled
 from workflow.streams.openpmd.iteration import MainOutput, open_layout
 from workflow.streams.openpmd.labels import decode_secondary
 from workflow.streams.openpmd.step import StreamWarnings

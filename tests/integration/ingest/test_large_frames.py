@@ -19,8 +19,8 @@ from tests.support.plugins.large_frames import (
     write_config,
 )
 from tests.support.runs import run_in
-from workflow.arrays import stored
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.data.arrays import stored
 from workflow.driver.checkpoints.checkpointer import Checkpointer
 from workflow.errors import CheckpointError, NodeLost, PayloadLost
 from workflow.runtime.executor import InlineExecutor

@@ -15,12 +15,12 @@ from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.subsample import Subsample, draw, draw_by_weight
 from workflow import streams
+from workflow.data.tiles import tiled
 from workflow.errors import DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.local.offline import read_frames
 from workflow.ingest.messages import TransformRequest
-from workflow.ingest.tiles import tiled
 from workflow.streams.memory import MemoryStream
 from workflow.streams.openpmd.layout import build_layout
 

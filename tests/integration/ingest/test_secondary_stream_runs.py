@@ -7,10 +7,10 @@ import pytest
 import yaml
 
 from tests.support import secondary_stream_kit as kit
+from workflow.commands.evaluation import evaluate
 from workflow.errors import ConfigError
-from workflow.evaluation import evaluate
 from workflow.state.checkpoint import read_checkpoint
-from workflow.utils.progress import Progress
+from workflow.system.progress import Progress
 
 RADIATION = "2:30:2,34:60:4"
 SPECTRUM = {"use": "transforms.spectrum:LogSpectrum", "frequencies": 16}

@@ -13,8 +13,10 @@ import pytest
 
 from tests.support import secondary_stream_kit as kit
 from tests.support import stream_kit
-from workflow import plugins, streams
+from workflow import streams
 from workflow.config.loader import validate
+from workflow.data import plugins
+from workflow.data.types import Hosting, StreamState
 from workflow.driver.factory import ActorFactory
 from workflow.driver.planning.plan import plan
 from workflow.driver.source import sources
@@ -24,7 +26,6 @@ from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import Journal, read_journal
 from workflow.state.ledger import BoxOutcome, Ledger
-from workflow.types import Hosting, StreamState
 
 pytestmark = pytest.mark.usefixtures("ray_session")
 

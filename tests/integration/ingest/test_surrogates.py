@@ -13,7 +13,7 @@ import billow
 from learners.deploy.safetensors_file import export
 from tests.integration.inference.cases import infer
 from tests.support.sources.waves import wave
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 
 ROOT = Path(__file__).parents[3]

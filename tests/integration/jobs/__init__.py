@@ -1,1 +1,1 @@
-"""Integration tests of `workflow.jobs`."""
+"""Integration tests of `workflow.commands.jobs`."""

@@ -25,7 +25,7 @@ from tests.integration.test_cluster import (
 from tests.integration.test_cluster import site as site
 from tests.integration.test_wheel import wheel as wheel
 from tests.support.slurm_site import LOCAL, needs_slurm, wait_for
-from workflow.process import host
+from workflow.system.process import host
 
 APPTAINER = os.environ.get("BILLOW_APPTAINER")
 OUTPUTS = 120

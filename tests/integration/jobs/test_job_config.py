@@ -7,12 +7,12 @@ import pytest
 
 import billow
 from tests.integration.large import kit
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.jobs import job
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.config.loader import dump_config, load_config, read_run_config
 from workflow.driver.launch import load_plan
-from workflow.jobs import job
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
 
 CONFIGS = Path(billow.__file__).parents[1] / "configs"
 

@@ -7,9 +7,9 @@ import pytest
 from tests.integration.test_cluster import WAVES
 from tests.support.programs.job_steps import TASK
 from tests.support.slurm_site import Site, needs_slurm, wait_for
+from workflow.commands.jobs import job, slurm
+from workflow.commands.jobs.settings import load_settings
 from workflow.config.loader import read_config
-from workflow.jobs import job, slurm
-from workflow.jobs.settings import load_settings
 
 NODES = """GresTypes=gpu
 NodeName=n[1-2] Sockets=2 CoresPerSocket=4 ThreadsPerCore=2 RealMemory=32000 Gres=gpu:4"""

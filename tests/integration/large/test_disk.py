@@ -9,8 +9,8 @@ import pytest
 import billow
 from tests.integration.large import kit
 from tests.integration.pytorch.kit import events, load
-from workflow.arrays import stored
-from workflow.cli.display.final_block import print_summary
+from workflow.commands.cli.display.final_block import print_summary
+from workflow.data.arrays import stored
 from workflow.driver.checkpoints import resume
 from workflow.state import checkpoint
 from workflow.state.checkpoint import list_checkpoints, read_resume_state, verify_checkpoint

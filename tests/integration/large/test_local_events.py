@@ -7,9 +7,9 @@ import billow
 from tests.integration.large import kit
 from transforms.augmentation import Augmenter
 from transforms.fields import Patch
-from workflow.evaluation.checkpoint_samples import stored_held_out_samples
+from workflow.commands.evaluation.checkpoint_samples import stored_held_out_samples
+from workflow.data.types import Box, Sample
 from workflow.state.checkpoint import list_checkpoints
-from workflow.types import Box, Sample
 
 GRID = (96, 128)
 NETWORK = {"use": "learners.gated_net:GatedNet", "width": 4, "reach": 3}

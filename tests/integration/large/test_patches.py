@@ -17,14 +17,14 @@ from tests.integration.pytorch.kit import events, load, torchscript
 from transforms.augmentation import Augmenter
 from transforms.fields import Patch
 from transforms.patches import WALL_SHARE
-from workflow.abilities.patches import RIM, inside_rim
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
+from workflow.data.abilities.patches import RIM, inside_rim
+from workflow.data.types import Box, Sample
 from workflow.driver.checkpoints.resume import as_begun, fixed_settings
 from workflow.driver.launch import load_plan
 from workflow.errors import ConfigError
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
-from workflow.types import Box, Sample
 
 
 def draw(arrays, size, count, *later, reach=3, periodic=(False, True)):

@@ -10,7 +10,7 @@ import billow
 from learners.supervised import Supervised
 from learners.supervision.tiles import in_tiles
 from learners.unet import UNet
-from workflow.arrays import locality
+from workflow.data.arrays import locality
 
 
 @pytest.fixture(autouse=True)

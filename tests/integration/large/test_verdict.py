@@ -13,17 +13,17 @@ import billow
 from tests.integration.large import kit
 from tests.integration.pytorch import kit as waves
 from tests.integration.pytorch.kit import events, load
-from workflow.cli.app import main
-from workflow.cli.display.final_block import print_summary
-from workflow.evaluation.checkpoint_samples import whole_outputs
+from workflow.commands.cli.app import main
+from workflow.commands.cli.display.final_block import print_summary
+from workflow.commands.evaluation.checkpoint_samples import whole_outputs
+from workflow.data.types import Box, Sample
+from workflow.data.windows.period import Instant, ModelStep
+from workflow.data.windows.trajectories import Spacing
+from workflow.monitor.page.state import PageState
 from workflow.monitor.previews import rollout_film
-from workflow.page.state import PageState
 from workflow.state.checkpoint import list_checkpoints
 from workflow.training.validation import new_outputs, regions, work_budget
 from workflow.training.validation import whole_outputs as selection
-from workflow.types import Box, Sample
-from workflow.windows.period import Instant, ModelStep
-from workflow.windows.trajectories import Spacing
 
 
 def kept_of(iterations, *, period=1):

@@ -10,10 +10,10 @@ import pytest
 import yaml
 
 from billow.loggers import MLflow
-from workflow.loggers import follower
-from workflow.loggers.progress import LoggerProgress
+from workflow.monitor.loggers import follower
+from workflow.monitor.loggers.progress import LoggerProgress
 from workflow.state.journal import Journal, read_journal
-from workflow.utils.credentials import hide_in_yaml
+from workflow.system.credentials import hide_in_yaml
 
 NAMES = ["a+b", "a*b", "a_b", "a//b", "../a", "ρ [1/m³]", "\udc80", "x" * 300, "x" * 301]
 SERVER = SimpleNamespace()

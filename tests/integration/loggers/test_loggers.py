@@ -16,8 +16,8 @@ import billow
 from tests.support.runs import SMALL, with_numpy_learner
 from tests.support.slurm_site import wait_for
 from workflow.errors import ConfigError
-from workflow.loggers import processes
-from workflow.loggers.progress import LoggerProgress, tracked_runs
+from workflow.monitor.loggers import processes
+from workflow.monitor.loggers.progress import LoggerProgress, tracked_runs
 from workflow.state.journal import read_journal
 
 LINES = "tests.integration.loggers.own:Lines"

@@ -1,1 +1,1 @@
-"""Integration tests of `workflow.page`."""
+"""Integration tests of `workflow.monitor.page`."""

@@ -390,7 +390,16 @@ def test_a_run_is_followed_within_two_seconds_and_lost_within_five_of_its_death(
     (tmp_path / "small.yaml").write_text(small_yaml)
     command = ["run", "small.yaml", "source.producer.last_step=100000"]
     with subprocess.Popen(
-        [sys.executable, "-m", "workflow.cli", *command, "--inline", "--page", "--out", "run"],
+        [
+            sys.executable,
+            "-m",
+            "workflow.commands.cli",
+            *command,
+            "--inline",
+            "--page",
+            "--out",
+            "run",
+        ],
         cwd=tmp_path,
         env={**os.environ, "PYTHONPATH": os.getcwd()},
         stdout=subprocess.PIPE,

@@ -11,10 +11,10 @@ import pytest
 
 import billow
 from tests.support.pages import page, write_run
+from workflow.commands.jobs import query_pace, queue_watch, slurm
 from workflow.errors import ConfigError
-from workflow.jobs import query_pace, queue_watch, slurm
 from workflow.monitor import run_data
-from workflow.page import comparison
+from workflow.monitor.page import comparison
 from workflow.state.journal import encode, run_file
 
 

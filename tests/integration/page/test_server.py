@@ -14,11 +14,11 @@ import pytest
 
 from tests.support.pages import page
 from tests.support.runs import run_in
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.monitor.overview_reader import OverviewReader
-from workflow.page import server_main
-from workflow.page.reader import CHARTS_FORMAT
-from workflow.page.server import FILES, listen
+from workflow.monitor.page import server_main
+from workflow.monitor.page.reader import CHARTS_FORMAT
+from workflow.monitor.page.server import FILES, listen
 from workflow.state.journal import Journal
 
 FEW = "source.producer.last_step=14"  # three iterations
@@ -134,7 +134,7 @@ def test_beyond_this_machine_nothing_is_told_without_the_token(tmp_path):
 @pytest.mark.medium
 def test_a_living_run_is_running_also_for_who_asks_first_or_once_a_minute(tmp_path, monkeypatch):
     """A browser in the background asks so seldom that nothing is read in between."""
-    monkeypatch.setattr("workflow.page.reader.IDLE_S", 0.1)
+    monkeypatch.setattr("workflow.monitor.page.reader.IDLE_S", 0.1)
     with Journal(tmp_path / "journal" / "run.jsonl", "run") as journal, page(tmp_path) as url:
         journal.heartbeat()
         os.utime(tmp_path, (1e9, 1e9))
@@ -235,7 +235,7 @@ def test_the_page_of_a_run_outlasts_it_without_holding_it_up(tmp_path, small_yam
     command = [
         sys.executable,
         "-m",
-        "workflow.cli",
+        "workflow.commands.cli",
         "run",
         "small.yaml",
         "--inline",
@@ -303,7 +303,7 @@ def test_a_long_run_without_a_page_has_one_read_along_for_whoever_opens_it_later
         for step in range(70):
             journal.write("learner/heldout_loss", step=step, value=1.0, note="x" * 2**19)
     live = (
-        "import sys, pathlib; from workflow.page import server_main; "
+        "import sys, pathlib; from workflow.monitor.page import server_main; "
         "server_main.start_cache_updater(pathlib.Path(sys.argv[1]))"
     )
     subprocess.run([sys.executable, "-c", live, str(tmp_path)], check=True)

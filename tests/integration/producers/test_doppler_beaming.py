@@ -12,7 +12,7 @@ from producers.radiation import Radiation
 from producers.settings import Start
 from producers.solver.pic import Shape
 from transforms.spectrum import LogSpectrum
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 
 @pytest.mark.medium

@@ -10,14 +10,14 @@ import pytest
 from producers.flow import Motion, VortexFlow
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.types import Hosting, StreamState
+from workflow.data.types import Hosting, StreamState
 
 ROOT = Path(__file__).parents[3]
 WRITER = """
 import sys
 from tests.integration.producers import test_flow_stream as here
 from workflow import streams
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 producer = here.generator(sys.argv[2])
 iterations = producer.iterations(9, hosting=Hosting.PROCESSES)
 frames = next(iterations)  # ranks start before the stream has threads of its own

@@ -20,16 +20,16 @@ from producers.beams import CounterBeams
 from producers.khi import KelvinHelmholtz
 from producers.radiation import Radiation
 from producers.settings import Start
+from workflow.data.types import Hosting
 from workflow.errors import ConfigError, StreamTimeout
-from workflow.types import Hosting
-from workflow.utils import tcp
+from workflow.system import tcp
 
 pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[3]
 LAPTOP = str(ROOT / "configs" / "khi-laptop.yaml")
 TOKEN = "the token of this test"
-BILLOW = [sys.executable, "-m", "workflow.cli"]
+BILLOW = [sys.executable, "-m", "workflow.commands.cli"]
 PATIENCE_S = 90.0
 
 

@@ -16,8 +16,8 @@ from tests.integration.streams.test_openpmd_peer import told_by_peer
 from tests.support import stream_kit as kit
 from transforms.spectrum import LogSpectrum
 from workflow import streams
+from workflow.data.types import Frame, Hosting, StreamState
 from workflow.ingest import chain as chains
-from workflow.types import Frame, Hosting, StreamState
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +30,7 @@ WRITER = """
 import sys
 from tests.integration.producers.test_radiation_stream import CONFIG
 from workflow import streams
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 engine, path, encoding = sys.argv[1:]
 iterations = CONFIG.iterations(1, hosting=Hosting.PROCESSES)

@@ -18,8 +18,8 @@ import billow
 from learners.replica.pretrained import load_pretrained
 from learners.supervised import Supervised
 from tests.integration.pytorch import kit
-from workflow.cli.app import main
-from workflow.evaluation.checkpoint_samples import held_out_samples
+from workflow.commands.cli.app import main
+from workflow.commands.evaluation.checkpoint_samples import held_out_samples
 
 UNROLL = "transforms.chain.0.unroll"
 MORE = "limits.max_steps=999"

@@ -19,7 +19,7 @@ from learners.unet import UNet
 from tests.integration.pytorch import kit
 from tests.support.command_line import started
 from tests.support.runs import run_in
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 PREFIX = os.environ.get("BILLOW_MPI_PREFIX", "")  # has g++ and gfortran
 ONNXRUNTIME = os.environ.get("BILLOW_ONNXRUNTIME", "")

@@ -12,10 +12,10 @@ import xarray
 import yaml
 
 import billow
-from learners import surrogate
+from learners.inference import surrogate
 from tests.integration.pytorch import kit
 from tests.support import entries
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 pytestmark = pytest.mark.medium
 

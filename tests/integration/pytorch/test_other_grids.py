@@ -12,7 +12,7 @@ from torch import nn
 
 import billow
 from tests.integration.pytorch import kit
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 GRID = (8, 12)
 

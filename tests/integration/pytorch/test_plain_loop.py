@@ -14,7 +14,7 @@ from learners.networks import seeded_rng, update_seed
 from tests.integration.pytorch import kit
 from tests.support.blocks import use_long_blocks
 from tests.support.plain_training import record_batches
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.config.loader import dump_config
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 

@@ -15,9 +15,8 @@ from torch import nn
 import billow
 from tests.integration.pytorch import kit
 from tests.support.terminal import on_a_terminal
-from workflow import plugins
-from workflow.cli.app import main
-from workflow.utils import saved_objects
+from workflow.commands.cli.app import main
+from workflow.data import plugins, saved_objects
 
 FROZEN = "learners.optimizer.lr=1e-30"
 MINE = """

@@ -11,9 +11,9 @@ from torch import nn
 import billow
 from learners.data import store
 from tests.integration.pytorch import kit
-from workflow import plugins
-from workflow.cli.app import main
-from workflow.plugins import Call
+from workflow.commands.cli.app import main
+from workflow.data import plugins
+from workflow.data.plugins import Call
 
 
 def options(

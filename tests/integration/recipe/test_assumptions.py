@@ -10,7 +10,7 @@ import yaml
 
 import billow
 from tests.integration.contract.kit import config, run, write
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 GATED = {"use": "learners.gated_net:GatedNet", "channels": 1, "width": 1, "reach": 3}
 QUICK = "replay.batches_per_sample=0.05", "validation.every=1000"

@@ -6,8 +6,8 @@ import xarray as xr
 import yaml
 
 import billow
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 
 EDGES = np.array([-90.0, -80, -50, -45, -10, 0, 30, 38, 75, 90])
 PLACES = 0.7 * EDGES[1:] + 0.3 * EDGES[:-1]

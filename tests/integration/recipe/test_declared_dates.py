@@ -10,8 +10,8 @@ import yaml
 
 import billow
 from tests.integration.inference.cases import infer
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 
 LAYOUT = {"time": "time", "fields": {"u": {"axes": ["time", "x"]}}}
 OUTPUTS = 12

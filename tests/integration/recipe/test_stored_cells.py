@@ -9,10 +9,10 @@ import billow
 from tests.integration.recipe.test_training import SHORT, predicted_by
 from tests.unit.suggestion.test_domain import generate
 from transforms.patches import DomainPatch
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
+from workflow.data.types import Box, Frame
 from workflow.scoring.domain import find_repeats
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
-from workflow.types import Box, Frame
 
 N, T = 24, np.arange(14)[:, None]
 BOX = Box(index=0, offset=(0,), extent=(N + 2,))

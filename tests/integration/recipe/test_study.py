@@ -12,10 +12,10 @@ from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
 import billow
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.config.ensemble import EnsembleConfig
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
 
 CELLS = 24
 SOLVER = """

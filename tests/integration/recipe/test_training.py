@@ -12,13 +12,13 @@ import yaml
 import billow
 from tests.unit.suggestion.test_domain import generate
 from tests.unit.suggestion.test_reach import moving
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.config.loader import load_config
 from workflow.driver.planning import recipe
 from workflow.driver.planning.load import busy_cores
 from workflow.driver.planning.recipe import with_threads
-from workflow.process import control_groups
 from workflow.state.journal import read_journal
+from workflow.system.process import control_groups
 
 SHORT = (
     "limits.steps_before_end=6",

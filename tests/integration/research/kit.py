@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import billow
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.journal import read_journal
 
 DT = 0.25

@@ -14,9 +14,9 @@ from matplotlib.image import imread
 import billow
 from tests.integration.research import kit
 from tests.integration.research.kit import ALPHA, NEXT, config, events, run, write_set
-from workflow.cli.app import main
-from workflow.loggers import processes
-from workflow.page.reader import read_page
+from workflow.commands.cli.app import main
+from workflow.monitor.loggers import processes
+from workflow.monitor.page.reader import read_page
 from workflow.state.checkpoint import checkpoint_path, inference_weights, read_checkpoint
 from workflow.state.images import find_image
 

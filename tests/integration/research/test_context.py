@@ -14,7 +14,7 @@ from tests.integration.inference.cases import infer
 from tests.integration.research import kit
 from tests.integration.research.kit import ALPHA, NEXT, config, events, physics, run
 from transforms.channel_normaliser import ChannelNormaliser
-from workflow.plugins import Call
+from workflow.data.plugins import Call
 
 UNROLLED = {**NEXT, "unroll": 2, "validation_unroll": 3}
 seen = []

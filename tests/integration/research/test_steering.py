@@ -10,12 +10,12 @@ import torch
 
 import billow
 from tests.integration.research.kit import ALPHA, NEXT, config, run, write_set
+from workflow.commands.evaluation.checkpoint_samples import replay_samples
 from workflow.config.ensemble import ParameterRange
-from workflow.ensemble.adaptive import Adaptive
-from workflow.ensemble.member_losses import Observation, member_losses
-from workflow.ensemble.space import ParameterSpace
-from workflow.ensemble.steering import MemberLoss
-from workflow.evaluation.checkpoint_samples import replay_samples
+from workflow.ingest.ensemble.adaptive import Adaptive
+from workflow.ingest.ensemble.member_losses import Observation, member_losses
+from workflow.ingest.ensemble.space import ParameterSpace
+from workflow.ingest.ensemble.steering import MemberLoss
 from workflow.state.checkpoint import list_checkpoints
 
 UNIT = ParameterRange(min=0, max=1)

@@ -11,7 +11,7 @@ from torch import nn
 from learners.evaluation import fields
 from tests.integration.research import kit
 from tests.integration.research.kit import NEXT, config, evaluated, exported, run, write_set
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 
 

@@ -9,9 +9,9 @@ import pytest
 import billow
 from tests.integration.research import kit
 from tests.integration.research.kit import ALPHA, NEXT, config, events, run, write_set
+from workflow.commands.evaluation.checkpoint_samples import held_out_samples
 from workflow.driver.checks.dry_run import dry_run
 from workflow.driver.launch import load_plan
-from workflow.evaluation.checkpoint_samples import held_out_samples
 from workflow.state.checkpoint import best_or_all, list_checkpoints
 
 

@@ -11,7 +11,7 @@ import billow
 from tests.support.command_line import BILLOW, started
 from tests.support.runs import SMALL, with_numpy_learner
 from workflow.runtime.ray_private.versions import is_tested
-from workflow.utils.processes import new_ray_credentials
+from workflow.system.processes import new_ray_credentials
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ from tests.support.stream_kit import wait_for
 from workflow.errors import ConfigError
 from workflow.runtime.ray_private import guards
 from workflow.runtime.ray_private.versions import is_tested
-from workflow.utils.processes import is_alive, new_ray_credentials, python_environment
+from workflow.system.processes import is_alive, new_ray_credentials, python_environment
 
 pytestmark = pytest.mark.no_forks
 

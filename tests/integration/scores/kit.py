@@ -8,7 +8,7 @@ import torch
 
 import billow
 from tests.integration.contract.kit import config, write
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.journal import read_journal, run_file
 
 PAIRS = [

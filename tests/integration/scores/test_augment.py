@@ -10,9 +10,9 @@ from tests.integration.contract.kit import NEXT, command, config, run, waves, wr
 from tests.integration.scores.kit import evaluated
 from transforms.augmentation import Augmenter
 from transforms.fields import Patch
-from workflow.arrays import stored
-from workflow.cli.app import main
-from workflow.evaluation.checkpoint_samples import stored_held_out_samples
+from workflow.commands.cli.app import main
+from workflow.commands.evaluation.checkpoint_samples import stored_held_out_samples
+from workflow.data.arrays import stored
 
 PATCH = {"use": "transforms.fields:Patch", "size": 4}
 

@@ -9,7 +9,7 @@ import torch
 import billow
 from tests.integration.contract.kit import CLIMATE, NEXT, climate, config, run, waves, write
 from tests.integration.scores.kit import PAIRS, evaluated, exported, identity
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.config.loader import parse
 
 HOURLY = {**NEXT, "interval_s": 3600}

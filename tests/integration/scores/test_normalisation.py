@@ -14,9 +14,9 @@ from learners.supervised import Supervised
 from tests.integration.contract.kit import NEXT, config, run, write
 from tests.integration.scores.kit import PAIRS, exported
 from transforms.channel_normaliser import ChannelNormaliser
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.data.types import Box, Sample
 from workflow.errors import ConfigError
-from workflow.types import Box, Sample
 
 RAW = "transforms.normaliser.raw=[target]"
 ADVICE = "set " + RAW

@@ -8,8 +8,8 @@ import torch
 
 import billow
 from tests.support.sources.studies import NEXT, study, vrmse
-from workflow.cli.display.final_block import print_summary
-from workflow.page.state import PageState
+from workflow.commands.cli.display.final_block import print_summary
+from workflow.monitor.page.state import PageState
 from workflow.state.journal import read_journal, run_file
 
 pytestmark = pytest.mark.medium

@@ -5,9 +5,9 @@ import pytest
 import torch
 
 import billow
-from workflow.cli.display.final_block import print_summary
+from workflow.commands.cli.display.final_block import print_summary
 from workflow.driver.launch import load_plan
-from workflow.page.run_table import RunTable, table_lines
+from workflow.monitor.page.run_table import RunTable, table_lines
 from workflow.training.validation import rollout_monitor, work_budget
 
 pytestmark = pytest.mark.medium

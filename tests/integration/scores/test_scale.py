@@ -25,8 +25,8 @@ from tests.integration.scores.kit import (
     stacked,
     vrmse,
 )
-from workflow.cli.display.final_block import print_summary
-from workflow.evaluation.checkpoint_samples import stored_held_out_samples
+from workflow.commands.cli.display.final_block import print_summary
+from workflow.commands.evaluation.checkpoint_samples import stored_held_out_samples
 from workflow.monitor.overview_reader import read_overview
 
 EVERY = [

@@ -13,7 +13,7 @@ from tests.support import stream_kit as kit
 from tests.support.command_line import wait_until
 from tests.support.solvers import CONFIG, start_in
 from workflow import streams
-from workflow.types import StreamState
+from workflow.data.types import StreamState
 
 pytestmark = [pytest.mark.medium, pytest.mark.no_forks]
 

@@ -10,7 +10,7 @@ import billow
 from tests.support.command_line import wait_until
 from tests.support.solvers import OUTPUTS, start_writer, write_config
 from workflow import streams
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.liveness import read_summary
 from workflow.streams.sst.run_status import RunNotice, RunStatusFile
 

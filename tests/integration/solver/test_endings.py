@@ -23,7 +23,7 @@ from workflow.state.journal import run_file
 from workflow.state.liveness import read_summary
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.gate import Gate
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 pytestmark = pytest.mark.slow
 

@@ -8,11 +8,11 @@ import pytest
 
 from tests.support.command_line import wait_for_event, wait_until
 from tests.support.solvers import OUTPUTS, WRITER, start_in, write_config
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.state.checkpoint import ends_diverged
 from workflow.state.journal import read_journal
 from workflow.state.liveness import read_summary
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 pytestmark = [pytest.mark.slow, pytest.mark.no_forks]
 

@@ -21,10 +21,10 @@ from tests.support.command_line import wait_until
 from tests.support.solvers import CONFIG, start_in, start_writer, write_config
 from workflow import streams
 from workflow.driver.source.departure import Departure
-from workflow.process.stop_listener import StopListener
 from workflow.streams.sst.run_status import FIRST_RUN, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.writers import simulation
+from workflow.system.process.stop_listener import StopListener
 
 pytestmark = pytest.mark.medium
 

@@ -11,9 +11,9 @@ import pytest
 
 import billow
 from workflow import streams
+from workflow.data.types import ELECTRIC_FIELD, MAGNETIC_FIELD, MOMENTUM, StreamState
 from workflow.streams.openpmd.units import as_unit
-from workflow.types import ELECTRIC_FIELD, MAGNETIC_FIELD, MOMENTUM, StreamState
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 
 def read(path):

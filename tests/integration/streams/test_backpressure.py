@@ -13,9 +13,9 @@ import pytest
 from tests.support import backpressure_kit
 from tests.support import stream_kit as kit
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.errors import ConfigError
 from workflow.streams.backpressure import Backpressure
-from workflow.types import StreamState
 
 pytestmark = pytest.mark.slow
 

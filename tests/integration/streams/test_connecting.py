@@ -23,13 +23,13 @@ from tests.integration.streams.test_external_stream import WRITER as OPENPMD_WRI
 from tests.support import stream_kit as kit
 from tests.support.command_line import started, wait_until
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.errors import ConfigError, StreamTimeout
 from workflow.ingest.scheduling import coordinator
 from workflow.streams.readers import proxy as proxy_reader
 from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.routes import PORT, writer_port
-from workflow.types import StreamState
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 pytestmark = pytest.mark.slow
 

@@ -21,12 +21,13 @@ from producers.recording import Recording
 from tests.support import stream_kit as kit
 from tests.support.runs import SMALL, small_config
 from transforms.spectrum import LogSpectrum
-from workflow import plugins, streams
+from workflow import streams
+from workflow.data import plugins
+from workflow.data.types import Dropped, Hosting, StreamState
 from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError, DataError, StreamTimeout
 from workflow.ingest import chain as chains
 from workflow.streams.hdf5 import client
-from workflow.types import Dropped, Hosting, StreamState
 
 
 def assert_same(ours, theirs):

@@ -15,7 +15,7 @@ import pytest
 
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.types import Frame, StreamState
+from workflow.data.types import Frame, StreamState
 
 ROOT = Path(__file__).parents[3]
 SCALAR = io.Mesh_Record_Component.SCALAR

@@ -21,7 +21,7 @@ import pytest
 from producers.flow import VortexFlow
 from producers.khi import KelvinHelmholtz
 from workflow import streams
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 pytestmark = pytest.mark.slow
 

@@ -16,13 +16,13 @@ import pytest
 from producers.recording import Recording
 from tests.support import stream_kit as kit
 from workflow import streams
+from workflow.data.types import Hosting, StreamState, Unit
 from workflow.driver.source.recorder import record
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamError, StreamTimeout
 from workflow.streams.files.queue import unfinished_reason
 from workflow.streams.files.series import detect_contact_engine, detect_engine
 from workflow.streams.readers.adios import AdiosReader
 from workflow.streams.readers.hdf5 import ApiReader
-from workflow.types import Hosting, StreamState, Unit
 
 VALUES = np.arange(400.0)
 BLOSC = {"dataset": {"operators": [{"type": "blosc"}]}}

@@ -14,7 +14,7 @@ import pytest
 from producers.flow import VortexFlow
 from producers.khi import KelvinHelmholtz
 from workflow import streams
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 C = 299_792_458.0
 

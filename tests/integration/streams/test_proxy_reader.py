@@ -13,10 +13,10 @@ from tests.integration.streams import test_sst
 from tests.integration.streams.test_sst import ROOT, arrival_of
 from tests.support import stream_kit as kit
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.errors import NodeLost, StreamBroken, StreamTimeout
 from workflow.streams.readers import proxy as proxy_reader
 from workflow.streams.sst.contact import read_contact
-from workflow.types import StreamState
 
 start = test_sst.start  # a fixture
 AT_THE_DOOR = """

@@ -13,11 +13,11 @@ from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.subsample import Subsample
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.errors import StreamBroken
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.messages import TransformRequest
 from workflow.streams.sst.tuning import open_sockets
-from workflow.types import StreamState
 
 start = test_sst.start  # a fixture
 

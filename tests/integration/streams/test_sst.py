@@ -13,13 +13,13 @@ import pytest
 
 from tests.support import stream_kit as kit
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.errors import ConfigError, DataError, StreamTimeout
 from workflow.streams.adios import connect
 from workflow.streams.adios.engine import sst_parameters
 from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.presence import WriterState
 from workflow.streams.sst.routes import is_refused
-from workflow.types import StreamState
 
 ROOT = Path(__file__).parents[3]
 

@@ -14,7 +14,7 @@ READ = """
 import sys, time
 from workflow import streams
 from workflow.streams.readers import adios as adios_reader  # so that an open takes no time
-from workflow.types import StreamState
+from workflow.data.types import StreamState
 
 path, name = sys.argv[1:]
 print("up", flush=True)

@@ -13,12 +13,12 @@ import pytest
 
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.inference.output import Output
-from workflow.process.helper import HelperProcess
-from workflow.process.signals import STOPS
+from workflow.commands.inference.output import Output
+from workflow.data.types import StreamState
 from workflow.streams.writers.arrays import Writer
-from workflow.types import StreamState
-from workflow.utils.processes import python_environment
+from workflow.system.process.helper import HelperProcess
+from workflow.system.process.signals import STOPS
+from workflow.system.processes import python_environment
 
 
 @pytest.fixture

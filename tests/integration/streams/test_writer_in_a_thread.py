@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 RUN = """
 import sys, threading, numpy as np, billow

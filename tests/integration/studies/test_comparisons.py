@@ -8,8 +8,8 @@ import torch
 
 import billow
 from tests.support.sources.studies import NEXT, source, study
-from workflow.page.reader import PageReader
-from workflow.page.run_table import RunTable
+from workflow.monitor.page.reader import PageReader
+from workflow.monitor.page.run_table import RunTable
 
 pytestmark = pytest.mark.medium
 

@@ -15,7 +15,7 @@ from tests.support.sources.studies import (
     study,
     vrmse,
 )
-from workflow.page.reader import PageReader
+from workflow.monitor.page.reader import PageReader
 
 pytestmark = pytest.mark.medium
 

@@ -12,7 +12,7 @@ import torch
 import billow
 from tests.support.sources.studies import study
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.utils.commands import billow_command
+from workflow.system.commands import billow_command
 
 
 def interrupt(model, samples, step):

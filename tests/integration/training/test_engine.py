@@ -14,11 +14,11 @@ from tests.support.blocks import use_long_blocks
 from tests.support.plain_training import plain_training, record_batches
 from tests.support.runs import run_in, use_single_steps
 from workflow.averaging.mesh import mesh
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.data.types import Gradient, Update
 from workflow.errors import ConfigError, NodeLost, PayloadLost
 from workflow.runtime.executor import InlineExecutor, _Raised
 from workflow.training.planners.trust import Trust
-from workflow.types import Gradient, Update
 
 STEPS = 14
 SHORT = (f"limits.max_steps={STEPS}", "replay.batches_per_sample=8")

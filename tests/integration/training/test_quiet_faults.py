@@ -12,8 +12,8 @@ import billow
 from learners.learner import TorchLearner
 from tests.support.blocks import use_long_blocks
 from tests.support.runs import use_single_steps
-from workflow.arrays.digests import digest_of_weights
 from workflow.averaging import exchange
+from workflow.data.arrays.digests import digest_of_weights
 from workflow.errors import RunFailed
 from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 from workflow.state.journal import read_journal

@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 import billow
-from workflow.arrays.stored import LARGE_BYTES
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.data.arrays.stored import LARGE_BYTES
 from workflow.state.checkpoint import list_checkpoints, read_resume_state
 from workflow.state.journal import read_journal, run_file
 

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tests.support.programs.interrupted_run import strike
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import read_checkpoint, read_newest_valid
 

@@ -8,8 +8,8 @@ import pytest
 
 import billow
 from tests.support.command_line import started
-from workflow.cli.app import main
-from workflow.cli.display.final_block import print_summary
+from workflow.commands.cli.app import main
+from workflow.commands.cli.display.final_block import print_summary
 from workflow.config.loader import load_config
 from workflow.driver.monitoring.backlog import BacklogMeter, Clocks
 from workflow.state.simulation_wait import describe_wait

@@ -1,1 +1,1 @@
-"""Integration tests of `workflow.utils`."""
+"""Integration tests of `workflow.system`."""

@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from workflow.errors import ConfigError, DataError, StreamBroken, StreamTimeout
-from workflow.utils import tcp
-from workflow.utils.tcp import HEADER, Connection, MessageKind
+from workflow.system import tcp
+from workflow.system.tcp import HEADER, Connection, MessageKind
 
 TOKEN = "a token of this test"
 PATIENCE_S = 20.0

@@ -10,9 +10,9 @@ import numpy as np
 import torch
 
 from learners.learner import TorchLearner
-from workflow.arrays.digests import digest_of, digest_of_weights
+from workflow.data.arrays.digests import digest_of, digest_of_weights
+from workflow.data.types import Batch, Gradient
 from workflow.errors import NodeLost
-from workflow.types import Batch, Gradient
 
 
 class Odd:

@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from learners.reducers.voted import VotedReducer
-from workflow.types import Array, Update
+from workflow.data.types import Array, Update
 
 
 def middle(offers: Array) -> Array:

@@ -8,7 +8,7 @@ from torch import nn
 import billow
 from learners.learner import TorchLearner
 from learners.replay import Shard
-from workflow.types import Batch
+from workflow.data.types import Batch
 
 HERE = "tests.support.plugins.large_frames"
 FIELDS = "transforms.fields"

@@ -6,7 +6,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from workflow.types import Box, Frame, Grid, Series, Unit
+from workflow.data.types import Box, Frame, Grid, Series, Unit
 
 HERE = "tests.support.plugins.plain_torch"
 CONFIG = f"""

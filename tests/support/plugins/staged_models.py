@@ -15,8 +15,8 @@ from learners.supervised import Supervised
 from workflow.averaging.pipeline import INLINE, StageBlock, route
 from workflow.averaging.schemes import GroupSpec
 from workflow.config.schema import StagesConfig
-from workflow.plugins import Call
-from workflow.types import Batch
+from workflow.data.plugins import Call
+from workflow.data.types import Batch
 
 MOMENTUM = SGD(lr=0.05, momentum=0.5)
 

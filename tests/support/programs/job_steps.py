@@ -1,6 +1,6 @@
 """A Slurm job with its real steps, whose tasks only write down what they were given.
 
-It takes the arguments of `workflow.jobs.job_main`. Each task appends a line to RUNFOLDER/tasks,
+It takes the arguments of `workflow.commands.jobs.job_main`. Each task appends a line to RUNFOLDER/tasks,
 with its kind, its node, its number of CPUs and its GPUs.
 """
 
@@ -9,7 +9,7 @@ import os
 import subprocess
 import sys
 
-from workflow.jobs import allocation, job_main
+from workflow.commands.jobs import allocation, job_main
 
 TASK = 'echo "$0|$SLURMD_NODENAME|$SLURM_CPUS_PER_TASK|$CUDA_VISIBLE_DEVICES" >>"$TASKS"'
 RAY_NODE = f"""{TASK}

@@ -4,7 +4,7 @@ import os
 import time
 
 from workflow.errors import DataError
-from workflow.process.service import Service
+from workflow.system.process.service import Service
 
 
 class Calculator(Service):

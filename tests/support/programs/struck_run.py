@@ -9,7 +9,7 @@ import signal
 import sys
 from pathlib import Path
 
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver.conclusion import Conclusion
 from workflow.driver.run import Run
 from workflow.state.checkpoint import list_checkpoints, read_metadata

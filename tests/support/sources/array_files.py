@@ -8,7 +8,7 @@ import h5py
 import numpy as np
 
 from workflow import streams
-from workflow.ingest.tiles import tiled
+from workflow.data.tiles import tiled
 from workflow.streams.files.series import detect_engine
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.readers.probe import readable_iterations

@@ -16,7 +16,7 @@ import numpy as np
 from hypothesis import strategies as st
 
 from benchmarks.streaming.against_openpmd_api import Component, Mesh, Told
-from workflow.types import LENGTH
+from workflow.data.types import LENGTH
 
 ENCODINGS = ("variable_based", "group_based", "file_based")
 # names that mean something elsewhere in openPMD must not confuse anybody here

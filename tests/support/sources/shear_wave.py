@@ -9,7 +9,7 @@ from producers import shear, units
 from producers.khi import KelvinHelmholtz
 from producers.shear import Perturbation
 from producers.solver.pic import Pusher
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 GAMMA, PROTONS, PAIRS = 1.021, 1836.152672, 1.0
 FASTEST = 0.612  # k v0 / W

@@ -5,7 +5,7 @@ import pyvista
 
 from tests.support.sources.array_files import read_all
 from workflow.streams.files.series import detect_engine, resolve_source
-from workflow.suggestion.layouts.infer import infer_layout
+from workflow.streams.layout_inference.infer import infer_layout
 
 COLUMNS, ROWS = 4, 3  # of the cells of an OpenFOAM case
 

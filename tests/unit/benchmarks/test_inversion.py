@@ -9,8 +9,8 @@ from benchmarks.learning import inversion_cases as cases
 from benchmarks.learning.inversion_training import Recipe, checkpoints, scale_of, train
 from learners.autoencoder import PointCloudVAE
 from transforms.normalise import RunningNormaliser
+from workflow.data.types import Box
 from workflow.errors import ConfigError
-from workflow.types import Box
 
 SMALL = PointCloudVAE(features=6, encoder=(4,), latent=2, decoder=(4,), points=8, device="cpu")
 RECIPE = Recipe(

@@ -1,1 +1,1 @@
-"""Unit tests of `workflow.cli`."""
+"""Unit tests of `workflow.commands.cli`."""

@@ -5,7 +5,7 @@ import re
 import pytest
 
 from workflow.averaging.schemes import Capabilities
-from workflow.cli.communication import communication, explain
+from workflow.commands.cli.communication import communication, explain
 
 
 @pytest.mark.parametrize(

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from producers.khi import KelvinHelmholtz
-from workflow.cli import simulate
+from workflow.commands.cli import simulate
 from workflow.config.loader import read_config
+from workflow.data.types import Frame, Hosting
 from workflow.errors import ConfigError
-from workflow.types import Frame, Hosting
 
 LAPTOP = Path(__file__).parents[3] / "configs" / "khi-laptop.yaml"
 PLASMA = KelvinHelmholtz(grid=(16, 32), particles_per_cell=1, last_step=8, period=2)

@@ -8,13 +8,13 @@ import yaml
 from tests.unit.config.long_config import TEMPLATE
 from workflow.config.loader import read_config
 from workflow.config.source import SecondaryStreamConfig
+from workflow.data.types import Box
 from workflow.driver.checks.peak import estimate
 from workflow.driver.planning.plan import plan
 from workflow.driver.planning.source_schema import secondary_engine
 from workflow.driver.source.sources import secondary_reader
 from workflow.errors import ConfigError
 from workflow.streams.files.series import numbered_files, resolve_source
-from workflow.types import Box
 
 MAIN = [Box(index=i, offset=(0, 8 * i), extent=(4, 8)) for i in range(3)]
 

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from workflow.dataset.exchange import MAX_LEAD, BatchExchange
+from workflow.driver.dataset.exchange import MAX_LEAD, BatchExchange
 from workflow.errors import DataError
 
 ALONE = {"worker": 0, "workers": 1, "loader": None}

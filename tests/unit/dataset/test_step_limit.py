@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 
 import billow
-from workflow.dataset.exchange import BatchExchange
-from workflow.dataset.run import DatasetRun
+from workflow.driver.dataset.exchange import BatchExchange
+from workflow.driver.dataset.run import DatasetRun
 from workflow.driver.folder import make_run_folder
 from workflow.driver.launch import load_plan
 

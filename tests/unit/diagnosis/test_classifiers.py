@@ -4,13 +4,13 @@ import numpy as np
 import pytest
 
 from benchmarks.diagnosis.diagnosis import DOUBLE, answers, metrics, n_sigma, on_graph
-from workflow.diagnosis.forest import Forest, grow
-from workflow.diagnosis.graph import walk
-from workflow.diagnosis.kinds import CLASSES
-from workflow.diagnosis.models import load_classifier, save_classifier
-from workflow.diagnosis.rocknet_training import train_rocknet
-from workflow.drill.table import load_table, train
+from workflow.commands.drill.table import load_table, train
 from workflow.errors import ConfigError
+from workflow.monitor.diagnosis.forest import Forest, grow
+from workflow.monitor.diagnosis.graph import walk
+from workflow.monitor.diagnosis.kinds import CLASSES
+from workflow.monitor.diagnosis.models import load_classifier, save_classifier
+from workflow.monitor.diagnosis.rocknet_training import train_rocknet
 
 
 @pytest.fixture(scope="module")

@@ -9,14 +9,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import small_config
-from workflow.cli.app import main
-from workflow.diagnosis.diagnoser import diagnose
-from workflow.diagnosis.models import load_classifier
-from workflow.drill import network, table
-from workflow.drill.plan import TYPES, Targets, draw_episodes, draw_faults
-from workflow.drill.record import read_record, score
-from workflow.drill.session import DrillOptions, choose
+from workflow.commands.cli.app import main
+from workflow.commands.drill import network, table
+from workflow.commands.drill.plan import TYPES, Targets, draw_episodes, draw_faults
+from workflow.commands.drill.record import read_record, score
+from workflow.commands.drill.session import DrillOptions, choose
 from workflow.errors import ConfigError
+from workflow.monitor.diagnosis.diagnoser import diagnose
+from workflow.monitor.diagnosis.models import load_classifier
 
 FIXTURE = Path(__file__).parents[2] / "released/diagnosis-format-1/drill.tar.xz"
 

@@ -7,11 +7,11 @@ import psutil
 import pytest
 import torch
 
-from workflow.diagnosis import rocknet_training, shards
-from workflow.diagnosis.kinds import CLASSES
-from workflow.diagnosis.rocknet import RATE, RockNet
-from workflow.diagnosis.rocknet_training import EPOCHS, AgentTrainer, local_agents
 from workflow.errors import NodeLost
+from workflow.monitor.diagnosis import rocknet_training, shards
+from workflow.monitor.diagnosis.kinds import CLASSES
+from workflow.monitor.diagnosis.rocknet import RATE, RockNet
+from workflow.monitor.diagnosis.rocknet_training import EPOCHS, AgentTrainer, local_agents
 
 pytestmark = pytest.mark.slow
 

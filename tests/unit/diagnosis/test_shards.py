@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 from tests.unit.diagnosis.test_telemetry import eventually
-from workflow.diagnosis import shards
-from workflow.diagnosis.agent import start_agent
-from workflow.diagnosis.channel import Channel
-from workflow.diagnosis.collector import Collector
-from workflow.diagnosis.kinds import CLASSES
-from workflow.diagnosis.rocknet import RockNet
-from workflow.diagnosis.window import EDGE, NODE, Window
+from workflow.monitor.diagnosis import shards
+from workflow.monitor.diagnosis.agent import start_agent
+from workflow.monitor.diagnosis.channel import Channel
+from workflow.monitor.diagnosis.collector import Collector
+from workflow.monitor.diagnosis.kinds import CLASSES
+from workflow.monitor.diagnosis.rocknet import RockNet
+from workflow.monitor.diagnosis.window import EDGE, NODE, Window
 
 
 @pytest.mark.slow

@@ -9,15 +9,15 @@ from contextlib import closing
 
 import pytest
 
-from workflow.diagnosis import activity
-from workflow.diagnosis.agent import start_agent
-from workflow.diagnosis.channel import Channel
-from workflow.diagnosis.collector import EVENTS, Collector
-from workflow.diagnosis.connections import Connections
-from workflow.diagnosis.counters import HostCounters, ProcessCounters
-from workflow.diagnosis.probes import Prober
-from workflow.diagnosis.store import TelemetryReader, TelemetryWriter
 from workflow.errors import DataError
+from workflow.monitor.diagnosis import activity
+from workflow.monitor.diagnosis.agent import start_agent
+from workflow.monitor.diagnosis.channel import Channel
+from workflow.monitor.diagnosis.collector import EVENTS, Collector
+from workflow.monitor.diagnosis.connections import Connections
+from workflow.monitor.diagnosis.counters import HostCounters, ProcessCounters
+from workflow.monitor.diagnosis.probes import Prober
+from workflow.monitor.diagnosis.store import TelemetryReader, TelemetryWriter
 from workflow.votes.ballots import BallotFault
 
 POLL = {"step": 1, "faults": {"a": BallotFault.LOST.value, "b": BallotFault.OUTVOTED.value}}

@@ -8,7 +8,7 @@ import shutil
 import pytest
 
 from tests.support.runs import SMALL, with_numpy_learner
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.errors import ConfigError
 from workflow.state import run_lock as locks
 from workflow.state.journal import HEARTBEAT, Journal, run_file

@@ -11,10 +11,10 @@ from producers.radiation import Radiation
 from producers.recording import Recording
 from workflow import streams
 from workflow.config.loader import read_config
+from workflow.data.types import Hosting
 from workflow.driver.checks.peak import estimate
 from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
-from workflow.types import Hosting
 
 CELLS, PARTICLES = 16 * 32, 16 * 32 * 4
 

@@ -11,13 +11,13 @@ import pytest
 import billow
 from producers.khi import KelvinHelmholtz
 from producers.settings import Start
-from workflow.cli.display.final_block import print_summary
+from workflow.commands.cli.display.final_block import print_summary
+from workflow.data.types import Box, Key
 from workflow.errors import ConfigError
 from workflow.ingest.messages import IterationInfo
 from workflow.state.ledger import BoxOutcome
 from workflow.training.planners.data_parallel import DataParallelPlanner
 from workflow.training.planners.reports import skipped_step
-from workflow.types import Box, Key
 
 
 @pytest.mark.medium

@@ -5,12 +5,12 @@ import re
 import pytest
 
 from tests.support.plugins.large_frames import FRAME_BYTES, OUTPUTS, write_config
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver.checks.dry_run import Sizes
 from workflow.driver.checks.peak import estimate_peak
 from workflow.driver.launch import load_plan
-from workflow.process import control_groups
 from workflow.runtime import memory
+from workflow.system.process import control_groups
 
 GIB = 2**30
 

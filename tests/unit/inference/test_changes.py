@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from workflow.inference.changes import ChangeCodec
+from workflow.commands.inference.changes import ChangeCodec
 
 
 @pytest.mark.parametrize("dtype", ["f2", "f4", ">f8", "c16", "u1", "i8"])

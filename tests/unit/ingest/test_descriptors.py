@@ -3,11 +3,11 @@
 import numpy as np
 import pytest
 
+from workflow.data.types import Box, Frame, Member, Sample
+from workflow.data.windows.steps import EDGES, POSITIONS
+from workflow.data.windows.tracks import NOW
 from workflow.ingest import sketches
 from workflow.ingest.descriptors import SketchHistory
-from workflow.types import Box, Frame, Member, Sample
-from workflow.windows.steps import EDGES, POSITIONS
-from workflow.windows.tracks import NOW
 
 
 def frame(fields, box=0):

@@ -12,7 +12,9 @@ import pytest
 
 from transforms.channel_normaliser import ChannelNormaliser
 from transforms.fields import Channels, NextStep, Parameters, Patch
-from workflow.arrays import stored
+from workflow.data.arrays import stored
+from workflow.data.types import Box, Dropped, Frame, Member
+from workflow.data.windows.division import Outline
 from workflow.errors import ConfigError, PayloadLost
 from workflow.ingest import chain as chains
 from workflow.ingest.actors import packing
@@ -25,8 +27,6 @@ from workflow.ingest.scheduling import ordered
 from workflow.ingest.scheduling.window_jobs import OrderedResult, PreparedFrames
 from workflow.runtime.dispatcher import Dispatcher, DriverContext
 from workflow.runtime.executor import InlineExecutor
-from workflow.types import Box, Dropped, Frame, Member
-from workflow.windows.division import Outline
 
 BOXES, OUTPUTS, READERS, CELLS = 9, 24, 4, 24
 SERVERS = ShardGroups([[0, 2], [1]])

@@ -7,12 +7,12 @@ import pytest
 
 from transforms.fields import NextStep
 from transforms.subsample import Subsample
+from workflow.data.types import Box, Dropped, Frame
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.scheduling.outcomes import OutcomeLog
 from workflow.state.journal import Journal
 from workflow.state.ledger import Ledger
-from workflow.types import Box, Dropped, Frame
 
 
 def frame(iteration=0, size=4, value=1.0):

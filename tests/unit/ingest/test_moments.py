@@ -9,8 +9,8 @@ import pytest
 
 from transforms.channel_normaliser import ChannelNormaliser
 from transforms.normalise import RunningNormaliser
+from workflow.data.types import Box, Sample
 from workflow.ingest.moments import merge_all, packed
-from workflow.types import Box, Sample
 
 BOX = Box(index=0, offset=(0,), extent=(1,))
 

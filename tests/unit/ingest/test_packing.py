@@ -2,12 +2,12 @@
 
 import numpy as np
 
-from workflow.arrays import stored
+from workflow.data.arrays import stored
+from workflow.data.types import Box, Sample
 from workflow.ingest.actors import packing
 from workflow.ingest.detached import fetch_list
 from workflow.ingest.messages import SampleResult
 from workflow.runtime.executor import InlineExecutor
-from workflow.types import Box, Sample
 
 BOX = Box(index=0, offset=(0,), extent=(1,))
 

@@ -8,12 +8,12 @@ import pytest
 
 from transforms.history import History
 from transforms.spectrum import LogSpectrum
-from workflow.contract import DataContract
+from workflow.data.contract import DataContract
+from workflow.data.types import Box, Frame, Member, Unit
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.scoring.holdout import holds_out_trajectory
-from workflow.types import Box, Frame, Member, Unit
 
 RIGHT, LEFT, UP = (1.0, 0.0, 0.0), (-1.0, 0.0, 0.0), (0.0, 1.0, 0.0)
 CHAIN = [LogSpectrum(frequencies=3, floor=1e-30)]

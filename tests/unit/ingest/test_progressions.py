@@ -5,10 +5,10 @@ import pickle
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from workflow.data.progressions import Progressions
 from workflow.ingest.messages import IterationInfo
 from workflow.ingest.scheduling.reconcile import ArrivalOrder
 from workflow.state.ledger import Ledger
-from workflow.utils.progressions import Progressions
 
 
 @settings(deadline=None, derandomize=True)

@@ -1,11 +1,11 @@
 """What a secondary stream's reader supplies of an iteration that broke during its transfer."""
 
 from transforms.spectrum import LogSpectrum
+from workflow.data.types import Box, Dropped, StreamState
 from workflow.errors import StreamBroken
 from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
 from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.sst.contact import Contact
-from workflow.types import Box, Dropped, StreamState
 
 BOXES = (Box(index=0, offset=(0, 0), extent=(4, 4)), Box(index=1, offset=(0, 4), extent=(4, 4)))
 

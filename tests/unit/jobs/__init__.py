@@ -1,1 +1,1 @@
-"""Tests of workflow.jobs."""
+"""Tests of workflow.commands.jobs."""

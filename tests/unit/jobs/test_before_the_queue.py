@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import SMALL, with_numpy_learner
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.jobs import slots
+from workflow.commands.jobs.command_checks import check_commands
+from workflow.commands.jobs.settings import SlurmSettings
+from workflow.commands.jobs.submitted_code import changed_code
 from workflow.config.loader import read_config
 from workflow.errors import ConfigError
-from workflow.jobs import slots
-from workflow.jobs.command_checks import check_commands
-from workflow.jobs.settings import SlurmSettings
-from workflow.jobs.submitted_code import changed_code
 
 RELEASED = Path(__file__).parents[2] / "released"
 EXTERNAL = "source={contact: state.sst}"

@@ -6,7 +6,7 @@ from threading import Barrier
 import pytest
 
 from learners.peers.probe import REPEATS, RankProbe
-from workflow.jobs.device_checks import _all_reduces
+from workflow.commands.jobs.device_checks import _all_reduces
 
 
 class Threads(ThreadPoolExecutor):

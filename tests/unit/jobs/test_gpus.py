@@ -6,13 +6,13 @@ import pytest
 
 from tests.support.runs import small_config
 from workflow.averaging.schemes import Capabilities, choose, group_specs
+from workflow.commands.jobs.gpu_shares import cpu_training_warning, simulation_gpus
+from workflow.commands.jobs.settings import SlurmSettings, load_settings
+from workflow.commands.jobs.slurm import batch_script
+from workflow.commands.jobs.slurm_options import count_gpus
 from workflow.errors import ConfigError
-from workflow.jobs.gpu_shares import cpu_training_warning, simulation_gpus
-from workflow.jobs.settings import SlurmSettings, load_settings
-from workflow.jobs.slurm import batch_script
-from workflow.jobs.slurm_options import count_gpus
 from workflow.monitor.wording import describe_hardware
-from workflow.utils.gpus import CUDA, HIP, ORDINAL, ROCR, listed, only, share
+from workflow.system.gpus import CUDA, HIP, ORDINAL, ROCR, listed, only, share
 
 PROFILES = sorted((Path(__file__).parents[3] / "examples/cluster").glob("[!r]*.yaml"))
 OWN = "source.producer={use: 'mine:Simulation'}"

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from workflow.cli import jobs
-from workflow.jobs import queue_watch, slurm, slurm_commands
-from workflow.jobs.job import EXIT_CODE, LOG, SCRIPT, write_manifest
+from workflow.commands.cli import jobs
+from workflow.commands.jobs import queue_watch, slurm, slurm_commands
+from workflow.commands.jobs.job import EXIT_CODE, LOG, SCRIPT, write_manifest
 from workflow.state.liveness import RunStatus
 
 

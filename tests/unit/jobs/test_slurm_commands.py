@@ -6,13 +6,13 @@ import sys
 
 import pytest
 
+from workflow.commands.jobs import gpu_shares, slots
+from workflow.commands.jobs.job import CONFIG, EXIT_CODE
+from workflow.commands.jobs.slurm import SCRIPT, SlurmJob
+from workflow.commands.jobs.slurm_commands import cpus_per_node
 from workflow.config.template import TEMPLATE
 from workflow.errors import ConfigError
-from workflow.jobs import gpu_shares, slots
-from workflow.jobs.job import CONFIG, EXIT_CODE
-from workflow.jobs.slurm import SCRIPT, SlurmJob
-from workflow.jobs.slurm_commands import cpus_per_node
-from workflow.utils import gpus
+from workflow.system import gpus
 
 
 @pytest.fixture
@@ -88,7 +88,7 @@ def test_a_refused_requeue_says_how_to_continue(fake, tmp_path):
 
 WARNED_JOB = """
 import signal, sys
-from workflow.jobs import job_main
+from workflow.commands.jobs import job_main
 
 job_main.Supervisor._attempt = lambda self: signal.raise_signal(signal.SIGUSR1)
 sys.exit(job_main.main())

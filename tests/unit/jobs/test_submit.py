@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.runs import SMALL, with_numpy_learner
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.commands.jobs.settings import load_settings, time_limit_s
+from workflow.commands.jobs.slurm import batch_script
 from workflow.errors import ConfigError
-from workflow.jobs.settings import load_settings, time_limit_s
-from workflow.jobs.slurm import batch_script
 
 RANKS = ("--simulation=a", "--simulation-tasks=4")
 
@@ -84,7 +84,7 @@ def test_bad_input_is_named(options, message, capsys, monkeypatch):
 
 def test_a_stored_job_is_not_confused_with_another_that_has_its_id(monkeypatch, capsys):
     monkeypatch.setattr(
-        "workflow.jobs.slurm.command", lambda *_: "17|RUNNING|n1|1:00|/other.sbatch"
+        "workflow.commands.jobs.slurm.command", lambda *_: "17|RUNNING|n1|1:00|/other.sbatch"
     )
     assert main(["status", str(Path(__file__).parents[2] / "released/job-format-1")]) == 0
     assert "job 17: FINISHED (exit code 3)" in capsys.readouterr().out

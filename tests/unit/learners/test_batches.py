@@ -9,9 +9,9 @@ import torch
 from learners.data.batches import gathered
 from learners.data.inputs import to_tensors
 from transforms.channel_normaliser import ChannelNormaliser
-from workflow.arrays import stored
-from workflow.process.recipes import BatchRecipe, RawSamples
-from workflow.types import Batch
+from workflow.data.arrays import stored
+from workflow.data.recipes import BatchRecipe, RawSamples
+from workflow.data.types import Batch
 
 
 def recipe(step):
@@ -49,8 +49,8 @@ def test_only_small_batches_are_prepared_early(monkeypatch, limit_bytes, prepare
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_threads_and_the_compiled_loop_give_the_normalisers_bits(monkeypatch, dtype, is_stored):
-    monkeypatch.setattr("workflow.process.recipes.KERNEL_VALUES", 1)
-    monkeypatch.setattr("workflow.process.recipes.THREAD_BYTES", 1)
+    monkeypatch.setattr("workflow.data.recipes.KERNEL_VALUES", 1)
+    monkeypatch.setattr("workflow.data.recipes.THREAD_BYTES", 1)
     raw = np.random.default_rng(0).normal(300, 5, (9, 2, 50)).astype(dtype)
     mean, std = np.array([301.1, 299.3]), np.array([3.3, 7.1])
     moments = {"x/count": np.array(1), "x/mean": mean, "x/m2": std**2}

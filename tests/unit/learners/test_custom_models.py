@@ -15,7 +15,7 @@ from learners.optimizers import SGD, Adam
 from learners.reducers.optimizer_shard import shard_state, step_shard
 from tests.support.plugins.custom_models import Own, Scheduled
 from tests.unit.learners.test_learner import batch, update
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 
 OWN = "learners.model={use: 'tests.support.plugins.custom_models:Own'}"
 

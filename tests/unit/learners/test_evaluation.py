@@ -22,10 +22,10 @@ from learners.evaluation.inversion import inversion_scores
 from learners.evaluation.predictors import ModelPredictor, Prediction, Scaler
 from learners.inversion import SpectrumInversion
 from learners.state.snapshots import copy_weights
+from workflow.data.types import Box, Member, Sample, SpectrumAxis
 from workflow.errors import ConfigError
 from workflow.monitor.previews.vortex_map import vortex_map
 from workflow.scoring.scores import vortex_score
-from workflow.types import Box, Member, Sample, SpectrumAxis
 
 ROWS = 8
 UNSCALED = Scaler(normaliser=None, moments={})

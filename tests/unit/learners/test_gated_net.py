@@ -13,8 +13,8 @@ from learners.gated_net import GatedNet
 from learners.learner import TorchLearner
 from learners.optimizers import SGD
 from learners.supervised import Supervised
+from workflow.data.types import Batch
 from workflow.errors import ConfigError
-from workflow.types import Batch
 
 
 def random_network(*args, **settings):

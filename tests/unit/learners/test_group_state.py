@@ -7,8 +7,8 @@ from learners.state.restrictions import check_gradients_only
 from learners.state.snapshots import GROUPS, OptimizerState
 from learners.torch_optim import Scheduled, from_config
 from tests.support.user_code import HERE
+from workflow.data.plugins import Call
 from workflow.errors import CheckpointError, ConfigError
-from workflow.plugins import Call
 
 DECAY = {"use": "torch.optim.lr_scheduler:ExponentialLR", "gamma": 0.9}
 

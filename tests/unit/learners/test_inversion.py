@@ -17,11 +17,11 @@ from learners.inversion import SpectrumInversion
 from learners.learner import TorchLearner
 from learners.mixture import CloudMixture
 from learners.optimizers import Adam
-from workflow import plugins
 from workflow.config.loader import read_config
+from workflow.data import plugins
+from workflow.data.types import Batch, Key
 from workflow.errors import ConfigError
 from workflow.scoring.scores import counter_fraction
-from workflow.types import Batch, Key
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 SMALL = PointCloudVAE(encoder=(8, 16), latent=10, decoder=(8,), points=16, device="cpu")

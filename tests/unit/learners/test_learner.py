@@ -12,10 +12,10 @@ from learners.attacks import NotANumber, OldWeights, SignFlip, WrongPairs
 from learners.autoencoder import PointCloudVAE
 from learners.learner import TorchLearner
 from learners.optimizers import SGD, Adam, clip_by_norm
-from workflow.arrays.digests import digest_of
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Batch, Key, Update
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import Learner as LearnerSeam
-from workflow.types import Batch, Key, Update
 
 MODEL = PointCloudVAE(encoder=(8, 16), latent=4, decoder=(8,), points=16, device="cpu")
 OPTIMIZERS = [

@@ -9,13 +9,13 @@ from learners.networks import loss_terms, model_tensors
 from learners.supervised import Supervised
 from transforms import neighbourhoods
 from transforms.graph import Graph, GraphNormaliser
-from workflow.abilities.context_arrays import SEEDS
-from workflow.abilities.ragged import join, split
-from workflow.arrays import stored
+from workflow.data.abilities.context_arrays import SEEDS
+from workflow.data.abilities.ragged import join, split
+from workflow.data.arrays import stored
+from workflow.data.plugins import Call
+from workflow.data.recipes import RawSamples
+from workflow.data.types import Sample
 from workflow.errors import DataError
-from workflow.plugins import Call
-from workflow.process.recipes import RawSamples
-from workflow.types import Sample
 
 NODES = 400
 NORMALISER = GraphNormaliser(history=2)

@@ -6,11 +6,11 @@ import numpy as np
 import pytest
 
 from learners.data import prefetch
-from learners.deploy.predictor import Predictor
+from learners.inference.predictor import Predictor
 from tests.support.plugins.own_scales import SCALES, OwnScale, expected, fields
-from workflow.arrays import stored
-from workflow.process.recipes import BatchRecipe, RawSamples
-from workflow.types import Batch
+from workflow.data.arrays import stored
+from workflow.data.recipes import BatchRecipe, RawSamples
+from workflow.data.types import Batch
 
 
 def by_channels(sample):
@@ -21,7 +21,7 @@ def by_channels(sample):
 @pytest.mark.parametrize("dtype", [np.float32, np.float64])
 @pytest.mark.parametrize("is_stored", [False, True])
 def test_a_large_batch_is_normalised_with_it(monkeypatch, kind, dtype, is_stored):
-    monkeypatch.setattr("workflow.process.recipes.KERNEL_VALUES", 1)
+    monkeypatch.setattr("workflow.data.recipes.KERNEL_VALUES", 1)
     raw, moments = fields(dtype)
     rows = stored.stack([*map(by_channels, raw)]) if is_stored else raw
     found = RawSamples({"x": rows}, OwnScale(kind=kind), moments).gather()["x"]

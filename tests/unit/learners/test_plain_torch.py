@@ -16,11 +16,11 @@ from learners.optimizers import Adam
 from learners.torch_optim import Scheduled, from_config
 from tests.support.plugins.plain_torch import HERE, HiddenSchedule, Net
 from tests.unit.learners.test_learner import update
-from workflow import plugins
-from workflow.abilities import ragged
-from workflow.arrays.digests import digest_of, digest_of_weights
+from workflow.data import plugins
+from workflow.data.abilities import ragged
+from workflow.data.arrays.digests import digest_of, digest_of_weights
+from workflow.data.types import Batch
 from workflow.errors import CheckpointError, ConfigError
-from workflow.types import Batch
 
 KINDS = ["bn", "tied", "complex", "unused", "running", "mask", "spectral", "bfloat16", "pinn"]
 SUPERVISED, LR = "learners.supervised:Supervised", "torch.optim.lr_scheduler"
@@ -212,7 +212,7 @@ def test_what_cannot_work_is_refused(make, says):
     [
         "os:getcwd",
         {"use": "learners.deploy.safetensors_file:export"},
-        {"use": "learners.surrogate:Path"},
+        {"use": "learners.inference.surrogate:Path"},
         {"use": f"{HERE}:dataclass"},
         {"use": "torch.nn:Linear", "in_features": [{"use": "torch:load"}]},
     ],

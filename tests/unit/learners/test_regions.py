@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from learners.evaluation.regions import BULK, LAYER, UNKNOWN, regions
-from workflow.types import Box, Domain, Member, Sample
+from workflow.data.types import Box, Domain, Member, Sample
 
 SHORT = {BULK[1]: "+", BULK[-1]: "-", LAYER[1]: "1", LAYER[-1]: "2", UNKNOWN: "?"}
 CELLS = 32

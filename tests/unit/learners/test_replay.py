@@ -14,9 +14,9 @@ import numpy as np
 import pytest
 
 from learners.replay import Shard
+from workflow.data.types import Box, Key, Sample
 from workflow.errors import CheckpointError, ConfigError, DataError
 from workflow.protocols import ReplayShard
-from workflow.types import Box, Key, Sample
 
 
 def sample(iteration, *, box=0, points=3, value=None):

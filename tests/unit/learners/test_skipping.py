@@ -11,7 +11,7 @@ from learners.components.coupling import CouplingNetwork
 from learners.inference.blocks import every_kth, find_blocks, remove_blocks, skipping
 from learners.networks import build_network
 from learners.unet import UNet
-from workflow import plugins
+from workflow.data import plugins
 from workflow.errors import ConfigError
 
 WIDTH, ROWS = 8, 5

@@ -19,8 +19,8 @@ from learners.stages.heads import apply_head, head_shape
 from learners.torch_optim import Scheduled, from_config
 from tests.support.plugins.staged_models import MOMENTUM, Pipelines, batch, supervised
 from workflow.config.schema import StagesConfig
+from workflow.data.plugins import Call
 from workflow.errors import ConfigError
-from workflow.plugins import Call
 
 RELEASED = Path(__file__).parents[2] / "released" / "stages-format-1"
 MODELS = {

@@ -9,7 +9,7 @@ from learners.components.change_scale import change_scale
 from learners.learner import TorchLearner
 from learners.optimizers import SGD
 from learners.supervised import Supervised
-from workflow.types import Batch
+from workflow.data.types import Batch
 
 RNG = np.random.default_rng(0)
 FRAMES, FORCING = RNG.normal(size=(4, 5, 8)).astype("f4"), RNG.normal(size=(4, 3, 8)).astype("f4")

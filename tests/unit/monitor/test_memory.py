@@ -3,7 +3,7 @@ import subprocess
 import psutil
 
 from workflow.monitor.memory import MemorySampler
-from workflow.utils.processes import kill_tree
+from workflow.system.processes import kill_tree
 
 
 def test_the_sampler_finds_a_grandchild_that_starts_after_its_first_sample():

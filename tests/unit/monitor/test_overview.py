@@ -7,15 +7,15 @@ import random
 import numpy as np
 import pytest
 
-from workflow.cli import console
-from workflow.cli.display.final_block import print_summary
+from workflow.commands.cli import console
+from workflow.commands.cli.display.final_block import print_summary
 from workflow.monitor import overview_reader, run_data
 from workflow.monitor.curve import POINTS, BoundedCurve
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import OverviewReader, read_overview
+from workflow.monitor.page.reader import CHARTS_FORMAT, PageReader, read_page
+from workflow.monitor.page.state import PageState
 from workflow.monitor.report_html import render_report
-from workflow.page.reader import CHARTS_FORMAT, PageReader, read_page
-from workflow.page.state import PageState
 from workflow.state.checkpoint import write_checkpoint
 from workflow.state.journal import Journal, read_journal
 from workflow.state.journal_reader import events_reversed
@@ -162,7 +162,7 @@ def test_snapshots_of_the_first_version_are_ignored_and_replaced(tmp_path, journ
 
 
 def test_the_page_shows_a_preview_and_reloads_after_a_rollback(tmp_path, journal, monkeypatch):
-    monkeypatch.setattr("workflow.page.reader.PREVIEW_BYTES", 0)
+    monkeypatch.setattr("workflow.monitor.page.reader.PREVIEW_BYTES", 0)
     train(journal, range(20))
     reader = PageReader(tmp_path)
     reader._preview_long_backlog()

@@ -10,14 +10,14 @@ import numpy as np
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.monitor.csv_files import write_csv
+from workflow.monitor.page.png_files import write_png
 from workflow.monitor.prometheus import METRICS, MetricsEndpoint, format_metrics
 from workflow.monitor.report_html import render_report
 from workflow.monitor.run_data import load_run
 from workflow.monitor.run_stats import RunStats
 from workflow.monitor.svg import HEIGHT, Line, chart, downsample
-from workflow.page.png_files import write_png
 from workflow.state.journal import Journal
 from workflow.state.liveness import RunStatus
 

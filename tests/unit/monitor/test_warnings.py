@@ -5,12 +5,12 @@ import subprocess
 import sys
 
 from workflow.monitor.run_warnings import holding_warnings, journaling_warnings, read_warnings
-from workflow.utils.warning_spool import BURST, UNLISTED
+from workflow.system.warning_spool import BURST, UNLISTED
 
 log = logging.getLogger(__name__)
 CHILD = """
 import os, warnings
-from workflow.utils.warning_spool import send_warnings
+from workflow.system.warning_spool import send_warnings
 send_warnings("helper")
 warnings.warn("last words")
 os.kill(os.getpid(), 9)

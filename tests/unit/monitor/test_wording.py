@@ -7,14 +7,14 @@ import time
 import numpy as np
 import pytest
 
+from workflow.data.windows import FILLING
 from workflow.monitor.csv_files import format_cell
+from workflow.monitor.page.charts import parse_image
+from workflow.monitor.page.state import PageState
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.thumbnails import momentum_thumbnails
-from workflow.page.charts import parse_image
-from workflow.page.state import PageState
 from workflow.state.journal import Journal
-from workflow.utils.csv_cells import write_table
-from workflow.windows import FILLING
+from workflow.system.csv_cells import write_table
 
 
 def event(name, **fields):

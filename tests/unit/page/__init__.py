@@ -1,1 +1,1 @@
-"""Unit tests of `workflow.page`."""
+"""Unit tests of `workflow.monitor.page`."""

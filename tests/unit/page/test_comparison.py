@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 
 from tests.support.pages import write_run
-from workflow.cli.app import main
-from workflow.page import comparison, run_scores
-from workflow.page.comparison import RunComparison
-from workflow.page.config_keys import read_keys
-from workflow.page.run_folders import find_runs, short_names
-from workflow.page.run_scores import RunScores, ScoreReader
-from workflow.page.run_table import RunTable
+from workflow.commands.cli.app import main
+from workflow.monitor.page import comparison, run_scores
+from workflow.monitor.page.comparison import RunComparison
+from workflow.monitor.page.config_keys import read_keys
+from workflow.monitor.page.run_folders import find_runs, short_names
+from workflow.monitor.page.run_scores import RunScores, ScoreReader
+from workflow.monitor.page.run_table import RunTable
 from workflow.state.journal import Journal, run_file
 
 

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 
 from transforms.spectrum import LogSpectrum
+from workflow.monitor.page.state import PageState
 from workflow.monitor.previews.field_previews import field_previews
 from workflow.monitor.previews.inversion_preview import SpectrumUnits, inversion_preview
 from workflow.monitor.previews.rollout_film import EVENT, MAX_FRAMES, RolloutFilm
 from workflow.monitor.thumbnails import decode_thumbnail
-from workflow.page.state import PageState
 from workflow.scoring.rollout_verdict import HorizonErrors, RolloutVerdict
 
 FIXTURES = Path(__file__).parents[2] / "released"

@@ -4,8 +4,8 @@ import json
 
 import numpy as np
 
+from workflow.monitor.page.inversion import add_inversion
 from workflow.monitor.previews.inversion_preview import inversion_preview
-from workflow.page.inversion import add_inversion
 
 VERSION_1 = """{"version": 1, "step": 50, "label": "member 2", "column": "u_x [m c]",
 "spectra": {"spectrum": [[0, 1], [-3.5, null]], "damaged": 7},

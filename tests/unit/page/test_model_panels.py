@@ -6,12 +6,12 @@ import math
 import numpy as np
 import pytest
 
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
+from workflow.monitor.page.reader import CHARTS_FORMAT
+from workflow.monitor.page.state import PageState
 from workflow.monitor.previews.field_previews import PANELS, field_previews
 from workflow.monitor.snapshot_folder import Snapshot, SnapshotFolder
 from workflow.monitor.thumbnails import decode_thumbnail
-from workflow.page.reader import CHARTS_FORMAT
-from workflow.page.state import PageState
 from workflow.state.journal import encode
 from workflow.state.journal_reader import tail
 

@@ -9,11 +9,11 @@ import pytest
 
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.overview_reader import OverviewReader
+from workflow.monitor.page import state
+from workflow.monitor.page.charts import CURVES, Chart, ChartInfo, Slope, TimelineChart
+from workflow.monitor.page.reader import CHARTS_FORMAT, read_page
+from workflow.monitor.page.state import PageState
 from workflow.monitor.thumbnails import encode_thumbnail
-from workflow.page import state
-from workflow.page.charts import CURVES, Chart, ChartInfo, Slope, TimelineChart
-from workflow.page.reader import CHARTS_FORMAT, read_page
-from workflow.page.state import PageState
 from workflow.state.journal import Journal, encode
 from workflow.state.journal_reader import sample_events
 

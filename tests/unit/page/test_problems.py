@@ -6,11 +6,11 @@ from html import escape
 import pytest
 
 from tests.support.pages import write_run
-from workflow.diagnosis.report import Diagnosis, Incident
+from workflow.monitor.diagnosis.report import Diagnosis, Incident
+from workflow.monitor.page.config_keys import read_keys
+from workflow.monitor.page.reader import read_page
 from workflow.monitor.report_html import render_report
 from workflow.monitor.run_data import load_run
-from workflow.page.config_keys import read_keys
-from workflow.page.reader import read_page
 from workflow.state.journal import Journal
 
 

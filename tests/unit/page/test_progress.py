@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from workflow.loggers.metrics import StepMetrics
+from workflow.monitor.loggers.metrics import StepMetrics
+from workflow.monitor.page.state import PageState
 from workflow.monitor.run_stats import RunStats
-from workflow.page.state import PageState
 
 
 def feed(page, kind, t=1.0, **fields):

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from tests.support import stream_kit as kit
-from workflow.process.channel import SharedMemoryChannel
+from workflow.system.process.channel import SharedMemoryChannel
 
 
 @pytest.fixture

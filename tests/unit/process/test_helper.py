@@ -13,13 +13,13 @@ import pytest
 from tests.support import stream_kit as kit
 from tests.support.programs.services import Calculator
 from workflow.errors import DataError, StreamError
-from workflow.process.helper import HelperLost, HelperProcess
-from workflow.utils.processes import is_alive, python_environment
+from workflow.system.process.helper import HelperLost, HelperProcess
+from workflow.system.processes import is_alive, python_environment
 
 OWNER = """
 import os, sys, time
 from tests.support.programs.services import Calculator
-from workflow.process.helper import HelperProcess
+from workflow.system.process.helper import HelperProcess
 helper = HelperProcess(Calculator, detached=sys.argv[1] == "detached")
 if not os.fork():  # as a pool does; this process outlives the owner
     sys.stdin.read()

@@ -7,14 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.slurm_site import wait_for
-from workflow.process import host
-from workflow.utils.processes import is_alive, python_environment
+from workflow.system.process import host
+from workflow.system.processes import is_alive, python_environment
 
 pytestmark = pytest.mark.medium
 
 
 def inside(code, **options):
-    code = f"import os, subprocess\nfrom workflow.process.host import *\n{code}"
+    code = f"import os, subprocess\nfrom workflow.system.process.host import *\n{code}"
     words = ["bash", host.SCRIPT, "env", "PLACE=container", sys.executable, "-c", code]
     environment = python_environment() | {"PLACE": "host", "OLD": "1"}
     return subprocess.run(words, env=environment, capture_output=True, **options)

@@ -6,7 +6,7 @@ from contextlib import closing
 import numpy as np
 import pytest
 
-from workflow.process.channel import SharedMemoryChannel, empty
+from workflow.system.process.channel import SharedMemoryChannel, empty
 
 SIZE = 2**13
 

@@ -7,15 +7,15 @@ from subprocess import PIPE
 
 import pytest
 
-from workflow.process.parent_death import Lifeline
-from workflow.process.spawn import spawn
-from workflow.utils.processes import PYTHON
+from workflow.system.process.parent_death import Lifeline
+from workflow.system.process.spawn import spawn
+from workflow.system.processes import PYTHON
 
 pytestmark = pytest.mark.no_forks
 
 ECHO = """
 import sys
-from workflow.process.parent_death import exit_with_parent
+from workflow.system.process.parent_death import exit_with_parent
 input()
 exit_with_parent()
 for line in sys.stdin:

@@ -14,8 +14,8 @@ import pytest
 from producers import diagnostics, units
 from producers.khi import KelvinHelmholtz
 from producers.recording import Recording
+from workflow.data.types import Hosting
 from workflow.errors import DataError
-from workflow.types import Hosting
 
 # step 800 of the recorded run, as PIConGPU's energy plug-in printed it [J]
 PICONGPU = {

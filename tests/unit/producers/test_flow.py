@@ -15,9 +15,9 @@ import pytest
 
 from producers import shear, stuart, units
 from producers.flow import Motion, VortexFlow
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.types import Hosting
 from workflow.errors import ConfigError
-from workflow.types import Hosting
 
 GAMMA = 1.021
 U = math.sqrt(1 - GAMMA**-2)

@@ -10,7 +10,7 @@ from producers.simulation import fill
 from producers.solver import pic
 from producers.solver.layout import DOWN, GUARD, UP
 from workflow.errors import DataError
-from workflow.utils.tcp import MessageKind
+from workflow.system.tcp import MessageKind
 
 
 class NoWire:

@@ -87,7 +87,7 @@ resource.setrlimit(resource.RLIMIT_FSIZE, (0, 0))  # as on a full disk, files st
 
 import learners.reducers.kernels
 from producers.solver.fields import half_step_b
-from workflow.arrays.kernels import standardise
+from workflow.data.arrays.kernels import standardise
 
 half_step_b(np.zeros((6, 1, 4, 4), np.float32), np.float32(0.1), 0)
 out = np.empty((1, 2), np.float32)

@@ -19,9 +19,9 @@ from producers.settings import Start
 from producers.setup import lattice
 from producers.shear import Perturbation
 from producers.solver.pic import Shape
-from workflow import plugins
+from workflow.data import plugins
+from workflow.data.types import Hosting
 from workflow.errors import ConfigError, NodeLost
-from workflow.types import Hosting
 
 PATIENCE_S = 60.0
 
@@ -362,7 +362,7 @@ def test_shared_memory_has_no_name_that_could_leak():
 ORPHANS = """
 import sys, time
 from producers.khi import KelvinHelmholtz
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 config = KelvinHelmholtz(
     grid=(16, 32), ranks=3, particles_per_cell=4, last_step=10**7, period=int(sys.argv[1])

@@ -10,11 +10,12 @@ from producers.khi import KelvinHelmholtz
 from producers.radiation import FormFactor, Method, Radiation, Window
 from producers.settings import Start
 from transforms.spectrum import LogSpectrum
-from workflow import plugins, streams
+from workflow import streams
+from workflow.data import plugins
+from workflow.data.types import Frame, Hosting
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.streams import MemoryStream
-from workflow.types import Frame, Hosting
 
 AXES = "xyz"
 FEW = Radiation(frequencies=16)

@@ -10,7 +10,7 @@ from producers.khi import KelvinHelmholtz
 from producers.observer import Observer
 from producers.shear import Perturbation
 from producers.snapshots import PlasmaSnapshot, SnapshotBuffer
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 SMALL = KelvinHelmholtz(
     grid=(16, 32), ranks=2, particles_per_cell=4, last_step=20, period=4,

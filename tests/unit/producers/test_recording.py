@@ -13,11 +13,12 @@ import pytest
 from producers.recording import Recording, shift_frame
 from transforms.phase_space import PhaseSpace
 from transforms.subsample import Subsample
-from workflow import plugins, streams
+from workflow import streams
+from workflow.data import plugins
+from workflow.data.protocols import Producer
+from workflow.data.types import Box, Frame, Grid, Hosting, Sample, Series, Unit
 from workflow.errors import ConfigError, DataError, StreamBroken
 from workflow.ingest import chain as chains
-from workflow.plugin_protocols import Producer
-from workflow.types import Box, Frame, Grid, Hosting, Sample, Series, Unit
 
 DATA = Path(__file__).parents[2] / "data"
 STEPS = (600, 632, 664, 696)

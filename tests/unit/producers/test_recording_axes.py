@@ -6,7 +6,7 @@ import pytest
 
 from producers.recording import Recording
 from workflow import streams
-from workflow.types import Hosting
+from workflow.data.types import Hosting
 
 
 @pytest.mark.parametrize("labels", ["zx", "xz", "z"])

@@ -7,9 +7,9 @@ import pytest
 
 from producers import survey
 from producers.survey import PlasmaSurvey, relative_density
+from workflow.data.types import Box, Frame, Unit
 from workflow.monitor.thumbnails import decode_thumbnail, momentum_thumbnails
 from workflow.streams.memory import MemoryStream
-from workflow.types import Box, Frame, Unit
 
 CELLS = (32, 8)  # x, y
 RATE = 4e13  # [1/s]

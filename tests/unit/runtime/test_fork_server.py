@@ -13,7 +13,7 @@ import pytest
 from workflow.runtime.ray_private import fork_server
 from workflow.runtime.ray_private.launcher import AGENT, MEMBER, WORKER
 from workflow.runtime.ray_private.launcher import __file__ as LAUNCHER
-from workflow.utils.processes import python_environment
+from workflow.system.processes import python_environment
 
 pytestmark = pytest.mark.no_forks
 

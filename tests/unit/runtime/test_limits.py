@@ -9,8 +9,8 @@ import pytest
 from tests.support.runs import small_config
 from workflow.errors import MachineLimit
 from workflow.runtime import head_monitor, ray_executor, ray_folders
-from workflow.utils import limits
-from workflow.utils.network import INTERFACE
+from workflow.system import limits
+from workflow.system.network import INTERFACE
 
 THRESHOLD = "RAY_local_fs_capacity_threshold"
 

@@ -58,7 +58,9 @@ def test_any_other_runtime_environment_is_left_to_ray(context):
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("module", ["workflow.ingest.actors.transform_actor", "workflow.cli.app"])
+@pytest.mark.parametrize(
+    "module", ["workflow.ingest.actors.transform_actor", "workflow.commands.cli.app"]
+)
 def test_readers_and_commands_start_without_heavy_imports(module):
     program = f"import sys, {module}; print(*{{'torch', 'zarr', 'numba'}} & sys.modules.keys())"
     assert not subprocess.check_output([sys.executable, "-c", program], text=True).strip()

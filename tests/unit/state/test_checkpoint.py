@@ -9,6 +9,7 @@ import sys
 import numpy as np
 import pytest
 
+from workflow.data.types import Key
 from workflow.driver.checkpoints import resume
 from workflow.errors import CheckpointError
 from workflow.state import checkpoint
@@ -22,7 +23,6 @@ from workflow.state.checkpoint import (
     write_checkpoint,
 )
 from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger, LedgerTable, restore_ledger
-from workflow.types import Key
 
 
 def write(folder, step, *, keep=3, value=None, rest=None, **facts):

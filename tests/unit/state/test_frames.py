@@ -7,7 +7,7 @@ import os
 import numpy as np
 import pytest
 
-from workflow.arrays import stored
+from workflow.data.arrays import stored
 from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.errors import CheckpointError, NodeLost
 from workflow.runtime.executor import InlineExecutor

@@ -16,10 +16,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from workflow.data.types import Key, StreamState
 from workflow.errors import DataError
 from workflow.state.journal import Journal, encode, number, read_journal
 from workflow.state.journal_reader import JournalTail, tail
-from workflow.types import Key, StreamState
 
 
 def lines_of(path):

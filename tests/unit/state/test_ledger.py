@@ -9,10 +9,10 @@ import numpy as np
 import pytest
 from safetensors.numpy import load_file
 
+from workflow.data.types import Key
 from workflow.errors import CheckpointError
 from workflow.state.box_sets import SPAN, BoxSet
 from workflow.state.ledger import BoxOutcome, Ledger, LedgerTable, restore_ledger
-from workflow.types import Key
 
 
 def key(iteration, box=0, stream="s"):

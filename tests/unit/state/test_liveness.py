@@ -10,7 +10,7 @@ import pytest
 
 from workflow.state.journal import Journal
 from workflow.state.liveness import LISTEN_S, LivenessMonitor, confirmed_status, run_status
-from workflow.utils.processes import process_identity
+from workflow.system.processes import process_identity
 
 
 def journal_in(folder):

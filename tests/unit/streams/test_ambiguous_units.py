@@ -2,7 +2,7 @@
 
 import pytest
 
-from workflow.contract import unit_symbols
+from workflow.data.contract import unit_symbols
 from workflow.errors import ConfigError
 from workflow.streams.openpmd.units import as_unit
 

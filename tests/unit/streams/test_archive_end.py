@@ -4,7 +4,7 @@ import pytest
 
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.types import StreamState
+from workflow.data.types import StreamState
 
 
 @pytest.fixture

@@ -9,12 +9,12 @@ import pytest
 import zarr
 
 from tests.support.sources.array_files import heat, read_all, write_bp, write_cf, write_hdf5
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.data.types import StreamState
 from workflow.errors import ConfigError
 from workflow.streams.files.series import detect_engine
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.readers.arrays import ArrayFileReader
-from workflow.suggestion.inventory import take_inventory
-from workflow.types import StreamState
 
 LAYOUT = {"time": "time", "fields": {"u": {"axes": ["time", "y", "x"]}}}
 U = heat(12, (6, 8))

@@ -11,7 +11,8 @@ import zarr
 from producers.recording import Recording
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.cli.replay import ReplayPacer
+from workflow.commands.cli.replay import ReplayPacer
+from workflow.data.types import Hosting, StreamState
 from workflow.driver.source.recorder import Recorder
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.archive.log import LOG
@@ -20,7 +21,6 @@ from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import GlobalArray
 from workflow.streams.readers.copier import StreamCopier
 from workflow.streams.writers.adios import AdiosWriter
-from workflow.types import Hosting, StreamState
 
 REAL = {
     "khi2d_range_varbased.bp5": "bp5",  # particle counts that change, a part of the grid

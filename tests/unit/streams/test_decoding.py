@@ -12,11 +12,11 @@ import xarray
 import zarr
 
 from tests.support.sources.array_files import heat, netCDF4, read_all, write_cf, write_hdf5
-from workflow.contract.units import same_unit
+from workflow.data.contract.units import same_unit
 from workflow.errors import ConfigError
 from workflow.streams.files.series import detect_engine, resolve_source
+from workflow.streams.layout_inference.infer import infer_layout
 from workflow.streams.layouts.times import reference_s, unit_s
-from workflow.suggestion.layouts.infer import infer_layout
 
 LAYOUT = {"fields": {"u": {"axes": ["time", "y", "x"]}}}
 CALENDARS = ("standard", "proleptic_gregorian", "julian", "noleap", "all_leap", "360_day")

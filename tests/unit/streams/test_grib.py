@@ -5,8 +5,8 @@ import pytest
 
 from tests.support.sources.array_files import read_all
 from tests.unit.streams.test_library_formats import FIELDS, frames_of
+from workflow.commands.suggestion.inventory import take_inventory
 from workflow.errors import ConfigError
-from workflow.suggestion.inventory import take_inventory
 
 pytestmark = pytest.mark.medium
 T2M, U10 = {"paramId": 167}, {"paramId": 165}

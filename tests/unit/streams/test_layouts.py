@@ -10,13 +10,13 @@ import zarr
 from tests.support.sources.array_files import heat, netCDF4, read_all, write_bp, write_hdf5
 from transforms.fields import Channels
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.streams.layouts import store
 from workflow.streams.layouts.edges import edges_of
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.readers.arrays import ArrayFileReader
-from workflow.types import StreamState
 
 CANONICAL = ("trajectory", "time", "component", "z", "y", "x")
 SUFFIXES = {

@@ -7,11 +7,11 @@ import torch
 import xarray
 
 from tests.support.sources.array_files import heat, read_all, write_cf, write_hdf5
+from workflow.commands.suggestion.inventory import take_inventory
 from workflow.errors import ConfigError, DataError
 from workflow.streams.files import libraries
 from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import resolve_source
-from workflow.suggestion.inventory import take_inventory
 
 pytestmark = pytest.mark.medium
 FIELDS = heat(12, (6, 8))

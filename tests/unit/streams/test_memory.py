@@ -7,9 +7,9 @@ import pytest
 
 from tests.support import stream_kit as kit
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.errors import StreamError
 from workflow.streams import Backpressure, MemoryStream
-from workflow.types import StreamState
 
 
 def iterations(reader):

@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from tests.support import stream_kit as kit
+from workflow.data.types import Dropped, Unit
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.layout import build_layout, rank_table
 from workflow.streams.openpmd.schema import check_encoding, parse_rank_table, root_attributes
 from workflow.streams.openpmd.step import StreamWarnings, list_iterations, read_attribute
-from workflow.types import Dropped, Unit
 
 
 class StepInMemory:

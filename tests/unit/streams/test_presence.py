@@ -9,7 +9,7 @@ import time
 import pytest
 
 from workflow.streams.sst.presence import ProcessWatch
-from workflow.utils.processes import parse_start_time, start_time, stat_path
+from workflow.system.processes import parse_start_time, start_time, stat_path
 
 pytestmark = pytest.mark.slow
 

@@ -4,8 +4,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from workflow.data.types import StreamState
 from workflow.streams import status as module
-from workflow.types import StreamState
 
 
 @pytest.mark.parametrize(

@@ -15,13 +15,13 @@ from tests.support.sources import vtk_files as files
 from tests.support.sources.array_files import netCDF4, read_all
 from tests.support.sources.vtk_files import edges_of, frames_of, infer, plane, positions_of, wave
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.errors import ConfigError, DataError
 from workflow.streams.files.series import resolve_source
 from workflow.streams.readers.probe import readable_iterations
 from workflow.streams.readers.vtk import VtkReader
 from workflow.streams.vtk.purged import PurgedTimes
 from workflow.streams.vtk.remote import Remote, RemoteFile, VtkStore, graph_cache
-from workflow.types import StreamState
 
 pytestmark = pytest.mark.medium
 TIMES = [0.0, 0.5, 1.0, 1.5, 2.0, 2.5]

@@ -16,10 +16,10 @@ from tests.support.sources import vtk_files
 from tests.support.sources.array_files import heat, read_all, write_bp, write_hdf5
 from tests.support.sources.cgns_files import mesh_base, numbers_base, solution, write_cgns
 from tests.unit.streams.test_grib import write_grib
+from workflow.commands.suggestion.array_ledger import ROLES
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.config.template import TEMPLATE
-from workflow.suggestion.array_ledger import ROLES
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
 
 pytestmark = pytest.mark.slow
 U, TIMES = heat(), 0.5 * np.arange(12)

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 import yaml
 
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.config.schema import ValidationConfig
 from workflow.scoring.holdout import holds_out_trajectory
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
 
 X = (np.arange(24) + 0.5) / 24
 T = np.arange(12)[:, None]

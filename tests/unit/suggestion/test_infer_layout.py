@@ -14,12 +14,12 @@ from tests.support.sources.array_files import (
     write_hdf5,
     write_vtx,
 )
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.errors import ConfigError
 from workflow.streams.files.series import detect_engine, resolve_source
+from workflow.streams.layout_inference.infer import infer_layout
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.layouts.infer import infer_layout
-from workflow.suggestion.suggest import suggest_config
 
 U, TIMES = heat(), 0.5 * np.arange(12)
 XY = U.swapaxes(1, 2)

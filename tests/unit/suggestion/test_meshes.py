@@ -7,9 +7,9 @@ import pytest
 import xarray
 
 from tests.support.sources.array_files import heat, read_all
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
 from workflow.errors import ConfigError
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
 
 FACES = [[1, 2, 5, 4], [2, 3, 5], [3, 6, 5], [4, 5, 6, 8, 7]]  # nodes 0 and 9 are unused
 X, Y = np.random.default_rng(0).random((2, 10))

@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from tests.unit.suggestion.test_domain import generate
+from workflow.commands.suggestion.reach import Travel
 from workflow.scoring.travel import cells_travelled, examined_part
-from workflow.suggestion.reach import Travel
 
 
 def waves(grid, size, symbol, outputs=8):

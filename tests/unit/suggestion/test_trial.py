@@ -7,14 +7,14 @@ import xarray
 import yaml
 
 from tests.support.sources.array_files import heat, netCDF4, read_all, write_cf, write_hdf5
-from workflow import plugins
+from workflow.commands.suggestion.config_text import render_block
+from workflow.commands.suggestion.inventory import take_inventory
+from workflow.commands.suggestion.suggest import suggest_config
+from workflow.commands.suggestion.suggest_fields import storage_settings
+from workflow.data import plugins
+from workflow.data.types import Sample
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.suggestion.config_text import render_block
-from workflow.suggestion.inventory import take_inventory
-from workflow.suggestion.suggest import suggest_config
-from workflow.suggestion.suggest_fields import storage_settings
-from workflow.types import Sample
 
 MONTHS = 24 * np.cumsum([31, 28, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31] * 3)
 COUNT = np.arange(36)

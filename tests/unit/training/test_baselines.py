@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from transforms.normalise import RunningNormaliser
+from workflow.data.types import Box, Sample
 from workflow.scoring.phases import TimeSpans
 from workflow.scoring.scores import crps
 from workflow.training.validation.baselines import make_comparison
 from workflow.training.validation.neighbours import neighbour_score
 from workflow.training.validation.scoring import Normalisation
-from workflow.types import Box, Sample
 
 METHOD = object  # any callable: a comparison calls only the learner
 
@@ -81,7 +81,7 @@ def test_single_numbers_get_their_error_in_physical_units():
 
 @pytest.mark.medium
 def test_a_run_reports_that_an_untrained_model_loses(run_small, capsys):
-    from workflow.cli.display.final_block import print_summary
+    from workflow.commands.cli.display.final_block import print_summary
 
     run = run_small("learners.optimizer.lr=1.0e-9", "replay.batches_per_sample=0.5", inline=True)
     assert "one Gaussian" in run.summary["baselines"]["beaten_by"]

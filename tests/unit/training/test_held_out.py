@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from transforms.normalise import RunningNormaliser
+from workflow.data.types import Box, Domain, Member, Sample
 from workflow.errors import CheckpointError
 from workflow.training.validation.held_out import HeldOutWindows
-from workflow.types import Box, Domain, Member, Sample
 
 
 def sample(iteration, box=0, stream="khi"):

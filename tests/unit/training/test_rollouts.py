@@ -6,6 +6,9 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from workflow.data.types import Box, Member, Sample
+from workflow.data.windows import Instant, ModelStep
+from workflow.data.windows.trajectories import Spacing
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.drift_and_power import DriftAndPower
 from workflow.scoring.rollout_verdict import HorizonErrors, RolloutVerdict
@@ -14,9 +17,6 @@ from workflow.training.validation import rollouts
 from workflow.training.validation.previews import FieldPreview
 from workflow.training.validation.rollout_monitor import RolloutMonitor
 from workflow.training.validation.scoring import Normalisation
-from workflow.types import Box, Member, Sample
-from workflow.windows import Instant, ModelStep
-from workflow.windows.trajectories import Spacing
 
 FIELD = np.linspace(0, 1, 6, dtype=np.float32)[None]
 

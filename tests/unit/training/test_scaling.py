@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.blocks import use_long_blocks
-from workflow.cli.app import main
+from workflow.commands.cli.app import main
 from workflow.driver import scaling
 
 SHORT = ("limits.max_steps=16", "replay.batches_per_sample=8", "learners.checkpoint_every=4")

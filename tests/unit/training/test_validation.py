@@ -5,13 +5,13 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from workflow.abilities.model_abilities import Draws, Predicts, supports
 from workflow.config.schema import ValidationConfig
-from workflow.process.recipes import Deferred, invoke
+from workflow.data.abilities.model_abilities import Draws, Predicts, supports
+from workflow.data.recipes import Deferred, invoke
+from workflow.data.types import Box, Sample
+from workflow.data.windows.steps import count_steps, single_step, step_shapes
 from workflow.runtime.executor import InlineExecutor
 from workflow.training.validation.validator import Validator
-from workflow.types import Box, Sample
-from workflow.windows.steps import count_steps, single_step, step_shapes
 
 WINDOWS = 3
 

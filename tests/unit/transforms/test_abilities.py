@@ -6,7 +6,7 @@ from typing import Protocol
 import pytest
 
 from transforms.subsample import Subsample
-from workflow.abilities import transform_abilities as abilities
+from workflow.data.abilities import transform_abilities as abilities
 from workflow.ingest import chain as chains
 from workflow.ingest.local.trained_chain import UnlessRandom
 

@@ -7,10 +7,10 @@ import pytest
 
 from transforms.channel_normaliser import ChannelNormaliser
 from transforms.fields import Channels, Coarsen, Crop, NextStep, Parameters, Patch
+from workflow.data.types import Box, Frame, Member, Sample, Unit
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.training.validation.held_out import HeldOutWindows
-from workflow.types import Box, Frame, Member, Sample, Unit
 
 GRIDS = [(8,), (4, 8), (6, 4, 8)]
 

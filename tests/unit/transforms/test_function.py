@@ -4,8 +4,8 @@ import pytest
 
 from tests.support.plugins.plain_torch import Noise
 from transforms.function import Function
+from workflow.data.plugins import Call
 from workflow.ingest import chain
-from workflow.plugins import Call
 
 
 def pick(arrays, record):

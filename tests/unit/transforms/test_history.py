@@ -5,13 +5,13 @@ import pytest
 
 from transforms.history import History
 from transforms.spectrum import LogSpectrum
+from workflow.commands.evaluation import evaluate
 from workflow.config.loader import read_config
+from workflow.data.types import Box, Frame
 from workflow.driver.planning.plan import plan
 from workflow.errors import ConfigError
-from workflow.evaluation import evaluate
 from workflow.ingest import chain
-from workflow.types import Box, Frame
-from workflow.utils.progress import Progress
+from workflow.system.progress import Progress
 
 
 def frame(iteration, value, box=0):

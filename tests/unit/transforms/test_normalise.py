@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from transforms.normalise import RunningNormaliser
+from workflow.data.types import Box, Sample
 from workflow.errors import ConfigError, DataError
-from workflow.types import Box, Sample
 
 DATA = Path(__file__).parents[2] / "data"
 GROUPS = {"particles": [[0, 1, 2], [3, 4, 5]]}

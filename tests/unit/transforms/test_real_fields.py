@@ -7,12 +7,12 @@ from learners.data.store import SampleStore
 from tests.unit.transforms.test_fields import frame, samples, windows
 from transforms.channel_normaliser import ChannelNormaliser
 from transforms.fields import Channels, Coarsen, Mask, NextStep, Parameters, Patch
-from workflow.arrays import stored
+from workflow.data.arrays import stored
+from workflow.data.recipes import RawSamples
+from workflow.data.types import Dropped, Member, Unit
+from workflow.data.windows.steps import single_step
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.process.recipes import RawSamples
-from workflow.types import Dropped, Member, Unit
-from workflow.windows.steps import single_step
 
 X = np.linspace(0, 2 * np.pi, 64, endpoint=False)
 NOISE = np.random.default_rng(0).normal(size=64)

@@ -8,8 +8,8 @@ import pytest
 from transforms.folds import Fold
 from transforms.history import History
 from transforms.symmetry import Mirror
+from workflow.data.types import Box, Domain, Frame, Member
 from workflow.errors import ConfigError
-from workflow.types import Box, Domain, Frame, Member
 
 
 def frame(box=0, iteration=0):

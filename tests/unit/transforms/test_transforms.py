@@ -19,10 +19,10 @@ from transforms.phase_space import PhaseSpace
 from transforms.select import Boxes
 from transforms.spectrum import LogSpectrum
 from transforms.subsample import Subsample, draw
+from workflow.data.types import Box, Dropped, Frame, Sample, Unit
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.streams.openpmd.step import take_warnings
-from workflow.types import Box, Dropped, Frame, Sample, Unit
 
 DATA = Path(__file__).parents[2] / "data"
 M_E = 9.1093837e-31  # [kg]

@@ -14,8 +14,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from learners.reducers.voted import distances
+from workflow.data.types import Gradient
 from workflow.errors import ConfigError, DataError
-from workflow.types import Gradient
 from workflow.votes.ballots import Ballot, BallotFault
 from workflow.votes.evidence import Evidence
 from workflow.votes.manifest import MicroBatchSpec, assign_step, audit

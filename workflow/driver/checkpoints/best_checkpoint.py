@@ -19,14 +19,14 @@ from pathlib import Path
 from typing import Any
 
 from workflow.config.loader import Config
+from workflow.data.plugins import suggest_name
+from workflow.data.types import Array
 from workflow.errors import CheckpointError, ConfigError
-from workflow.plugins import suggest_name
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.checkpoint import BEST, REGULAR_BEST, checkpoint_path, read_checkpoint
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.validation.callbacks import CallbackScheduler
 from workflow.training.validation.validator import EVALUATE, BestWeights, Validator
-from workflow.types import Array
 
 log = logging.getLogger(__name__)
 

@@ -19,16 +19,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from workflow.abilities import ragged
-from workflow.arrays import stored
-from workflow.arrays.digests import digest_of
-from workflow.arrays.stored import Piece
+from workflow.data.abilities import ragged
+from workflow.data.arrays import stored
+from workflow.data.arrays.digests import digest_of
+from workflow.data.arrays.stored import Piece
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.state.checkpoint import FOLDER, ResumeState, checkpoint_path
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
-from workflow.types import Array
-from workflow.utils.prefixes import under
+from workflow.system.prefixes import under
 
 EVENTS = ("checkpoint/written", "checkpoint/weights")  # whose "total_bytes" count up
 LEAST_BYTES = 2**13  # of a sample's array that can be left out

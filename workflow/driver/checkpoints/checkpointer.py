@@ -32,7 +32,9 @@ from typing import Any
 
 from safetensors import SafetensorError
 
-from workflow.arrays.digests import digest_of_weights
+from workflow.data.arrays.digests import digest_of_weights
+from workflow.data.protocols import SELF_CHECK
+from workflow.data.types import Array, StreamState
 from workflow.driver.checkpoints import resume
 from workflow.driver.checkpoints.best_checkpoint import BestCheckpoint, Ranking
 from workflow.driver.checkpoints.budget import CheckpointBudget
@@ -49,7 +51,6 @@ from workflow.driver.phase import Phase
 from workflow.driver.planning.plan import Plan
 from workflow.errors import BillowError, CheckpointError, NodeLost
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
-from workflow.plugin_protocols import SELF_CHECK
 from workflow.runtime.executor import (
     ActorFuture,
     ActorHandle,
@@ -71,11 +72,10 @@ from workflow.state.checkpoint import (
     write_weights,
 )
 from workflow.state.frame_writer import run_here
+from workflow.system.prefixes import with_prefixes
 from workflow.training.membership.weight_agreement import DISPUTED, Shortcut
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
-from workflow.types import Array, StreamState
-from workflow.utils.prefixes import with_prefixes
 
 log = logging.getLogger(__name__)
 

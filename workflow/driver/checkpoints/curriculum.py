@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from workflow import plugins
 from workflow.config.loader import Config
+from workflow.data import plugins
 from workflow.state.checkpoint import BEST, REGULAR_BEST
 
 NEXT_STEP = "transforms.fields:NextStep"

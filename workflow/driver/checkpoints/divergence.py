@@ -10,7 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from workflow.abilities.model_abilities import wants_context
+from workflow.data.abilities.model_abilities import wants_context
+from workflow.data.types import Array
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.state.checkpoint import (
     DIVERGED,
@@ -24,7 +25,6 @@ from workflow.state.divergence import DIVERGED_FACTOR, WORSENED_FACTOR, has_rise
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.validation.scoring import Terms, WindowLosses
 from workflow.training.validation.validator import Validator, share_losses
-from workflow.types import Array
 
 LOSS = "held_out_loss"  # key of checkpoint.json
 AS_TRAINED = "last as trained"  # beside "first" and "last": the latter in the units of training

@@ -13,18 +13,18 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from workflow.arrays.digests import digest_of_weights
+from workflow.data.arrays.digests import digest_of_weights
+from workflow.data.protocols import LAST_STEP
+from workflow.data.types import Array
 from workflow.driver.checkpoints.checkpointer import Checkpointer, Weights, request_state
 from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.factory import ActorFactory
 from workflow.errors import BillowError, MachineLimit
-from workflow.plugin_protocols import LAST_STEP
 from workflow.runtime.dispatcher import TURN_S, UNLIMITED, DriverContext
 from workflow.runtime.executor import Executor, InlineExecutor, gather_results
+from workflow.system.tracebacks import describe_error
 from workflow.training.protocols import ModelTrainer
 from workflow.training.replay.batch_scheduler import BatchScheduler
-from workflow.types import Array
-from workflow.utils.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 

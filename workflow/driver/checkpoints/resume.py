@@ -24,11 +24,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
-from workflow.abilities import ragged
-from workflow.arrays import stored
 from workflow.config.loader import Config, load_config
-from workflow.contract import DataContract
+from workflow.data import plugins
+from workflow.data.abilities import ragged
+from workflow.data.arrays import stored
+from workflow.data.contract import DataContract
+from workflow.data.protocols import Normaliser
+from workflow.data.recipes import BatchRecipe, RawSamples
+from workflow.data.types import Array, Batch, Key
 from workflow.driver.checkpoints import curriculum
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
@@ -36,16 +39,14 @@ from workflow.driver.folder import make_run_folder
 from workflow.driver.planning.adapters import unwrap_optimizer
 from workflow.driver.planning.earlier_choices import OWN_SCALE, STRIDED, with_earlier_choices
 from workflow.driver.planning.plan import Plan
-from workflow.ensemble.checks import design_settings
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.ensemble.checks import design_settings
 from workflow.ingest.holding_out import HeldOutSelector
 from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.reconcile import stream_generation as stream_generation
 from workflow.migrations.metadata import former_defaults
 from workflow.monitor import snapshot_folder
-from workflow.plugin_protocols import Normaliser
-from workflow.process.recipes import BatchRecipe, RawSamples
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import Executor
 from workflow.state import images
@@ -71,12 +72,11 @@ from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.streams.files.queue import last_written_ns
 from workflow.streams.files.series import is_series, resolve_source
+from workflow.system.commands import billow_command
+from workflow.system.credentials import protect_credentials
+from workflow.system.prefixes import under, with_prefixes
 from workflow.training.protocols import ModelTrainer
 from workflow.training.replay.batch_scheduler import DAMAGED
-from workflow.types import Array, Batch, Key
-from workflow.utils.commands import billow_command
-from workflow.utils.credentials import protect_credentials
-from workflow.utils.prefixes import under, with_prefixes
 
 log = logging.getLogger(__name__)
 
@@ -305,7 +305,7 @@ def fixed_settings(plan: Plan) -> dict[str, Any]:
 
 
 def describe_plugin(plugin: Any) -> Any:
-    """Return the specification of a plug-in in the format of `workflow.plugins.build`."""
+    """Return the specification of a plug-in in the format of `workflow.data.plugins.build`."""
     if plugin is None:
         return None
     if dataclasses.is_dataclass(plugin) and not isinstance(plugin, type):

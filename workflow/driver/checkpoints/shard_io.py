@@ -14,13 +14,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from workflow.arrays import stored
-from workflow.arrays.stored import Source
+from workflow.data.arrays import stored
+from workflow.data.arrays.stored import Source
+from workflow.data.types import Array
 from workflow.errors import BillowError, CheckpointError
 from workflow.runtime.executor import ActorFuture, Executor
 from workflow.state.frame_files import FileSource, LostSource
 from workflow.state.frame_writer import ShardTask, assign_shards
-from workflow.types import Array
 
 log = logging.getLogger(__name__)
 

@@ -23,20 +23,20 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from workflow.arrays.stored import LOST
+from workflow.data.arrays.stored import LOST
+from workflow.data.recipes import BatchRecipe
+from workflow.data.types import Array, Batch
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.driver.phase import Phase
 from workflow.errors import BillowError, PayloadLost
-from workflow.process.recipes import BatchRecipe
 from workflow.runtime.dispatcher import STARTUP_S, TURN_S
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.checkpoint import encode_json
 from workflow.state.ledger import LedgerTable
+from workflow.system.prefixes import with_prefixes
+from workflow.system.tracebacks import describe_error
 from workflow.training.replay.snapshot import ReplaySnapshot
-from workflow.types import Array, Batch
-from workflow.utils.prefixes import with_prefixes
-from workflow.utils.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 

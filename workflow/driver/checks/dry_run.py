@@ -15,35 +15,36 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from workflow import plugins, streams
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import without_context
-from workflow.abilities.model_abilities import wants_context
-from workflow.abilities.patches import RIM
-from workflow.abilities.source_abilities import EstimatesSize, ListsOutputs, discard_iterations
-from workflow.abilities.transform_abilities import supports
-from workflow.arrays import stored
-from workflow.arrays.digests import digest_of_weights
+from workflow import streams
+from workflow.data import plugins
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.model_abilities import wants_context
+from workflow.data.abilities.patches import RIM
+from workflow.data.abilities.source_abilities import EstimatesSize, ListsOutputs, discard_iterations
+from workflow.data.abilities.transform_abilities import supports
+from workflow.data.arrays import stored
+from workflow.data.arrays.digests import digest_of_weights
+from workflow.data.protocols import SELF_CHECK, Producer
+from workflow.data.recipes import RawSamples
+from workflow.data.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
 from workflow.driver.checkpoints.best_checkpoint import unknown_criterion
 from workflow.driver.checks.whole_grid import trial_step
 from workflow.driver.planning.adapters import learner_options
 from workflow.driver.planning.plan import Plan
 from workflow.driver.stages import describe_split
-from workflow.ensemble.design import Design
 from workflow.errors import ChangedCode, ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import transferred_bytes
+from workflow.ingest.ensemble.design import Design
 from workflow.ingest.local.offline import Selection, read_iterations
 from workflow.ingest.local.pipeline import Pipeline
-from workflow.loggers.processes import check_loggers
-from workflow.plugin_protocols import SELF_CHECK, Producer
-from workflow.process.recipes import RawSamples
+from workflow.monitor.loggers.processes import check_loggers
 from workflow.state.checkpoint import inference_weights
 from workflow.streams.generator import is_generator
+from workflow.system.tracebacks import describe_error
 from workflow.training.validation import fixed_set
 from workflow.training.validation.scoring import Normalisation
-from workflow.types import Array, Batch, Box, Dropped, Frame, Hosting, Sample, Update
-from workflow.utils.tracebacks import describe_error
 
 VISIBLE_GPUS = "CUDA_VISIBLE_DEVICES"
 GLOBAL_DRAWS = "draw random numbers only from the global generators of torch, NumPy or random"

@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from workflow.arrays import stored
 from workflow.config.loader import Config
+from workflow.data.arrays import stored
 from workflow.driver.checks.dry_run import Sizes
 from workflow.driver.factory import stores_frames
 from workflow.driver.planning.plan import Plan

@@ -6,19 +6,19 @@ import logging
 from collections.abc import Iterator
 from contextlib import suppress
 
-from workflow.abilities import transform_abilities as abilities
 from workflow.config.ensemble import EnsembleConfig, ParameterRange, advice_on_commas
+from workflow.data.abilities import transform_abilities as abilities
+from workflow.data.windows.steps import POSITIONS
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.run_length import RunLength
 from workflow.driver.planning.schedule_length import declared_length
-from workflow.ensemble.arguments import Arguments
-from workflow.ensemble.design import Design
-from workflow.ensemble.space import Axis
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
+from workflow.ingest.ensemble.arguments import Arguments
+from workflow.ingest.ensemble.design import Design
+from workflow.ingest.ensemble.space import Axis
 from workflow.monitor.wording import counted
 from workflow.training.schedule_check import ESTIMATED, FIT, KEPT, ScheduleCheck
-from workflow.windows.steps import POSITIONS
 
 log = logging.getLogger(__name__)
 

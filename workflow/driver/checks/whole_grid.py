@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.context_arrays import without_context
-from workflow.abilities.patches import RIM
-from workflow.arrays import locality
-from workflow.arrays.stored import fetched
-from workflow.types import Array
-from workflow.windows.steps import single_step
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.patches import RIM
+from workflow.data.arrays import locality
+from workflow.data.arrays.stored import fetched
+from workflow.data.types import Array
+from workflow.data.windows.steps import single_step
 
 MOST_CELLS = 2**19  # that a check predicts
 STRIDE = 32  # a grid is cut by multiples of it, so that a network's coarser grids fit as before

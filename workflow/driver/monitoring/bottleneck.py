@@ -20,7 +20,7 @@ from workflow.driver.context import DataContext
 from workflow.driver.monitoring.backlog import BacklogMeter, Clocks
 from workflow.state import simulation_wait
 from workflow.state.bottleneck import EVENT, STAGES
-from workflow.utils.commands import spelled
+from workflow.system.commands import spelled
 
 log = logging.getLogger(__name__)
 

@@ -24,7 +24,9 @@ class CacheStarter:
             return
         self._due = time.monotonic() + EVERY_S
         if self._journal.size() > LONG_BYTES:
-            from workflow.page.server_main import start_cache_updater  # only long runs need it
+            from workflow.monitor.page.server_main import (
+                start_cache_updater,  # only long runs need it
+            )
 
             self._due = None
             start_cache_updater(self._folder)

@@ -6,10 +6,10 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from workflow.diagnosis.kinds import NETWORK
-from workflow.diagnosis.report import Incident
 from workflow.driver.context import RunContext
 from workflow.errors import DeliberateLoss
+from workflow.monitor.diagnosis.kinds import NETWORK
+from workflow.monitor.diagnosis.report import Incident
 from workflow.runtime.executor import ActorHandle
 
 if TYPE_CHECKING:

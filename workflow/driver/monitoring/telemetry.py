@@ -12,18 +12,18 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
-from workflow.diagnosis.agent import start_agent, start_detached_agent
-from workflow.diagnosis.channel import INTERVAL_S, ORPHANED_S, Channel
-from workflow.diagnosis.collector import EVENTS, Collector
-from workflow.diagnosis.diagnoser import Diagnoser
-from workflow.diagnosis.models import load_classifier
-from workflow.diagnosis.report import ACT, stored_diagnosis
-from workflow.diagnosis.rocknet import RockNet
-from workflow.diagnosis.shards import AgentRockNet, encode_model
-from workflow.diagnosis.store import TelemetryWriter
 from workflow.driver.context import RunContext
 from workflow.driver.monitoring.remedies import Remedies
 from workflow.errors import ConfigError, DataError
+from workflow.monitor.diagnosis.agent import start_agent, start_detached_agent
+from workflow.monitor.diagnosis.channel import INTERVAL_S, ORPHANED_S, Channel
+from workflow.monitor.diagnosis.collector import EVENTS, Collector
+from workflow.monitor.diagnosis.diagnoser import Diagnoser
+from workflow.monitor.diagnosis.models import load_classifier
+from workflow.monitor.diagnosis.report import ACT, stored_diagnosis
+from workflow.monitor.diagnosis.rocknet import RockNet
+from workflow.monitor.diagnosis.shards import AgentRockNet, encode_model
+from workflow.monitor.diagnosis.store import TelemetryWriter
 
 if TYPE_CHECKING:
     from workflow.runtime.ray_executor import RayExecutor

@@ -9,18 +9,17 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from transforms.context import AddContext
-from workflow import plugins
-from workflow.abilities import ragged
-from workflow.abilities.model_abilities import wants_context
-from workflow.abilities.transform_abilities import AdaptsToRanges, augments, supports
 from workflow.config.loader import Config
 from workflow.config.schema import LearnersConfig
 from workflow.config.section import PlugIn
+from workflow.data import plugins, saved_objects
+from workflow.data.abilities import ragged
+from workflow.data.abilities.model_abilities import wants_context
+from workflow.data.abilities.transform_abilities import AdaptsToRanges, augments, supports
+from workflow.data.protocols import Transform
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.plugin_protocols import Transform
-from workflow.utils import saved_objects
-from workflow.utils.commands import FROM_PYTHON
+from workflow.system.commands import FROM_PYTHON
 
 TORCH_OPTIM = "learners.torch_optim"
 FUNCTION = "transforms.function:Function"

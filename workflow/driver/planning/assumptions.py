@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from transforms.fields import Coarsen, Crop, Patch, autoregressive_stage
-from workflow.abilities.model_abilities import ModelAttributes
 from workflow.config.loader import Config
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.protocols import Transform
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.assumptions import Assumptions
-from workflow.plugin_protocols import Transform
 
 
 def assumptions_of(config: Config, model: object, chain: Sequence[Transform]) -> Assumptions:

@@ -8,10 +8,11 @@ from typing import Any
 
 from transforms.augmentation import Augmenter
 from transforms.fields import autoregressive_stage
-from workflow import plugins
-from workflow.abilities import ragged
-from workflow.abilities.model_abilities import HasTraits, ModelAttributes
-from workflow.abilities.transform_abilities import (
+from workflow.config.loader import Config
+from workflow.data import plugins
+from workflow.data.abilities import ragged
+from workflow.data.abilities.model_abilities import HasTraits, ModelAttributes
+from workflow.data.abilities.transform_abilities import (
     HasDefaults,
     Sampler,
     SamplesBatches,
@@ -19,15 +20,14 @@ from workflow.abilities.transform_abilities import (
     TakesOwnOutput,
     supports,
 )
-from workflow.arrays.stored import LARGE_BYTES
-from workflow.config.loader import Config
+from workflow.data.arrays.stored import LARGE_BYTES
+from workflow.data.protocols import Normaliser, Transform
+from workflow.data.windows import TimeWindows
 from workflow.driver.planning.adapters import build_augmentation
 from workflow.driver.planning.pretrained import with_fields
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.plugin_protocols import Normaliser, Transform
-from workflow.windows import TimeWindows
 
 SMALL_PREFETCH = 32  # iterations
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from workflow import plugins
+from workflow.data import plugins
 from workflow.driver.planning.chain_defaults import build_model
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.pretrained import adapt_to_pretrained, with_fields

@@ -16,10 +16,6 @@ from typing import Any
 
 from learners.reducers.tolerance import accepts_count
 from learners.replay_policies import may_use_descriptors
-from workflow import plugins
-from workflow.abilities import ragged
-from workflow.abilities.model_abilities import supports
-from workflow.abilities.transform_abilities import Sampler
 from workflow.averaging import Averaging, Cheapest, Direct, Grid, Mesh
 from workflow.averaging.exchange import Aggregation
 from workflow.averaging.plans import LinkCosts
@@ -27,8 +23,22 @@ from workflow.averaging.traits import Division, RuleTraits
 from workflow.config.loader import Config
 from workflow.config.schema import MAX_REDUCERS
 from workflow.config.section import PlugIn
-from workflow.contract import DataContract
-from workflow.diagnosis.models import load_classifier
+from workflow.data import plugins
+from workflow.data.abilities import ragged
+from workflow.data.abilities.model_abilities import supports
+from workflow.data.abilities.transform_abilities import Sampler
+from workflow.data.contract import DataContract
+from workflow.data.protocols import (
+    Assignment,
+    Attack,
+    Compression,
+    Normaliser,
+    Producer,
+    Rule,
+    Transform,
+    Weighing,
+)
+from workflow.data.types import Array, Sample
 from workflow.driver.planning.adapters import build_chain, build_optimizer, learner_options
 from workflow.driver.planning.assumptions import assumptions_of
 from workflow.driver.planning.chain_defaults import (
@@ -57,29 +67,19 @@ from workflow.driver.plugin_abilities import (
     HasBoxIndices,
     HasLag,
 )
-from workflow.ensemble.checks import first_member
-from workflow.ensemble.members import single_producer
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.assignments import Balanced, RoundRobin, build_assignment
 from workflow.ingest.assumptions import Assumptions
 from workflow.ingest.box_choice import BoxChoice
+from workflow.ingest.ensemble.checks import first_member
+from workflow.ingest.ensemble.members import single_producer
 from workflow.ingest.holding_out import count_held_out
-from workflow.plugin_protocols import (
-    Assignment,
-    Attack,
-    Compression,
-    Normaliser,
-    Producer,
-    Rule,
-    Transform,
-    Weighing,
-)
+from workflow.monitor.diagnosis.models import load_classifier
 from workflow.scoring.estimates import check_named
 from workflow.state.plugin_code import describe_code
 from workflow.training.replay.pacing import check_pacing
 from workflow.training.validation.callbacks import check_callbacks
-from workflow.types import Array, Sample
 from workflow.votes.evidence import Evidence
 from workflow.votes.placements import Placement
 from workflow.votes.redundancy import Always, Redundancy

@@ -8,14 +8,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from workflow import plugins
-from workflow.abilities.model_abilities import ModelAttributes, supports
-from workflow.contract import DataContract, channel_differences, differences
+from workflow.data import plugins
+from workflow.data.abilities.model_abilities import ModelAttributes, supports
+from workflow.data.contract import DataContract, channel_differences, differences
+from workflow.data.types import Array
+from workflow.data.windows.steps import INPUT, MESH, TARGET
 from workflow.driver.plugin_abilities import KeepsStatistics
 from workflow.errors import ConfigError
 from workflow.ingest.contracts import ContractCheck
-from workflow.types import Array
-from workflow.windows.steps import INPUT, MESH, TARGET
 
 log = logging.getLogger(__name__)
 

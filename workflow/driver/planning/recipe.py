@@ -7,14 +7,14 @@ import os
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
-from workflow.abilities.model_abilities import ModelAttributes
-from workflow.abilities.transform_abilities import TakesOwnOutput, supports
 from workflow.config.loader import Config, read_run_config
+from workflow.data import plugins
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.abilities.transform_abilities import TakesOwnOutput, supports
 from workflow.driver.planning.load import busy_cores
 from workflow.errors import ConfigError
-from workflow.process.control_groups import usable_cores
 from workflow.state.checkpoint import list_checkpoints
+from workflow.system.process.control_groups import usable_cores
 
 log = logging.getLogger(__name__)
 

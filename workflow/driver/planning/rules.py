@@ -10,12 +10,12 @@ import numpy as np
 
 from learners.reducers import NAMES
 from learners.reducers.tolerance import with_tolerance
-from workflow import plugins
 from workflow.averaging.traits import TOLERANCES, RuleTraits
 from workflow.config.schema import ReducerConfig
 from workflow.config.section import PlugIn
+from workflow.data import plugins
+from workflow.data.protocols import Rule
 from workflow.errors import ConfigError, DataError
-from workflow.plugin_protocols import Rule
 
 RULES = "learners.reducers"
 

@@ -14,27 +14,27 @@ from typing import NamedTuple
 import numpy as np
 
 from workflow import streams
-from workflow.abilities.source_abilities import ListsOutputs
-from workflow.abilities.transform_abilities import SelectsBoxes, supports
 from workflow.config.loader import Config
 from workflow.config.schema import ReplayRatioRange
+from workflow.data.abilities.source_abilities import ListsOutputs
+from workflow.data.abilities.transform_abilities import SelectsBoxes, supports
+from workflow.data.protocols import Transform
+from workflow.data.types import Member
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.driver.plugin_abilities import HasBoxIndices
-from workflow.ensemble.design import Design, MemberSpec
-from workflow.ensemble.feeds import LayoutOpener
-from workflow.ensemble.members import MemberProducer
-from workflow.ensemble.producer_feed import ProducerFeed
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
 from workflow.ingest.box_choice import BoxChoice
+from workflow.ingest.ensemble.design import Design, MemberSpec
+from workflow.ingest.ensemble.feeds import LayoutOpener
+from workflow.ingest.ensemble.members import MemberProducer
+from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.partition import shard_of
 from workflow.ingest.sample_count import SampleCounter, without_window_warnings
-from workflow.plugin_protocols import Transform
 from workflow.streams.files.series import detect_engine
 from workflow.streams.generator import is_generator
 from workflow.streams.layouts.numbering import MAX_LISTED, ListedOutput, Stamp
 from workflow.training.replay.pacing import make_pacing
-from workflow.types import Member
 
 NO_LENGTH = "the source does not state its length"
 ENOUGH_MEMBERS = 16  # to infer the length of the others

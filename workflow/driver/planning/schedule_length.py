@@ -6,9 +6,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
 from workflow.config.loader import Config, read_run_config
 from workflow.config.section import PlugIn
+from workflow.data import plugins
 from workflow.driver.planning.run_length import RunLength
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow import streams
-from workflow.abilities.source_abilities import EstimatesSize, ListsOutputs
-from workflow.abilities.transform_abilities import supports
 from workflow.config.loader import Config
 from workflow.config.source import SourceConfig, secondary_engine
+from workflow.data.abilities.source_abilities import EstimatesSize, ListsOutputs
+from workflow.data.abilities.transform_abilities import supports
+from workflow.data.protocols import Producer
 from workflow.errors import BillowError, ConfigError
-from workflow.plugin_protocols import Producer
 from workflow.streams.files.engines import (
     NEVER_OPENPMD,
 )

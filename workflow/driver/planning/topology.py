@@ -8,9 +8,9 @@ from typing import Any, Protocol, runtime_checkable
 from workflow.averaging import Averaging, Cheapest, Direct
 from workflow.averaging.traits import RuleTraits, reduces_by_column
 from workflow.config.loader import Config
+from workflow.data.protocols import Rule
+from workflow.data.types import Array, Update
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Rule
-from workflow.types import Array, Update
 
 
 @runtime_checkable

@@ -19,8 +19,8 @@ from workflow.streams.sst.access import reserve_contact
 from workflow.streams.sst.contact import Contact, contact_name, read_contact
 from workflow.streams.sst.gate import NO_LOCKS, Gate
 from workflow.streams.sst.run_status import FIRST_RUN, ExpectedRun, RunNotice, RunStatusFile
-from workflow.utils.processes import process_identity
-from workflow.utils.warning_spool import UNLISTED
+from workflow.system.processes import process_identity
+from workflow.system.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 

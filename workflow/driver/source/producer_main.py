@@ -21,20 +21,20 @@ from pathlib import Path
 from types import FrameType
 
 from workflow import streams
-from workflow.abilities.source_abilities import HasRanks, close_iterations
-from workflow.abilities.transform_abilities import supports
 from workflow.config.loader import Config, read_run_config
-from workflow.ensemble.history import write_published
-from workflow.ensemble.members import single_producer
-from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
-from workflow.plugin_protocols import StreamWriter
-from workflow.process.parent_death import exit_with_parent
-from workflow.process.signals import WARNINGS
+from workflow.data.abilities.source_abilities import HasRanks, close_iterations
+from workflow.data.abilities.transform_abilities import supports
+from workflow.data.protocols import StreamWriter
+from workflow.data.types import Hosting
+from workflow.ingest.ensemble.history import write_published
+from workflow.ingest.ensemble.members import single_producer
+from workflow.ingest.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.runtime.executor import describe_process
 from workflow.state.journal import Journal
-from workflow.types import Hosting
-from workflow.utils.tracebacks import print_fatal_error
-from workflow.utils.warning_spool import send_warnings
+from workflow.system.process.parent_death import exit_with_parent
+from workflow.system.process.signals import WARNINGS
+from workflow.system.tracebacks import print_fatal_error
+from workflow.system.warning_spool import send_warnings
 
 
 def main(argv: Sequence[str] | None = None) -> None:

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import Any
 
 from workflow import streams
-from workflow.process.signals import exit_on_signal, stop_requests
+from workflow.data.types import StreamState
 from workflow.streams.files.queue import unfinished_reason
 from workflow.streams.files.series import detect_engine
 from workflow.streams.readers.copier import MISSING, POLL_S, StreamCopier
 from workflow.streams.writers.archive import ArchiveWriter, drop_unsupported
-from workflow.types import StreamState
-from workflow.utils.files import check_new_path
-from workflow.utils.progress import Progress
+from workflow.system.files import check_new_path
+from workflow.system.process.signals import exit_on_signal, stop_requests
+from workflow.system.progress import Progress
 
 MIB = 2**20
 ENDINGS = {

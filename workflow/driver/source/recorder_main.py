@@ -20,11 +20,11 @@ from pathlib import Path
 from workflow import streams
 from workflow.config.loader import read_run_config
 from workflow.errors import BillowError
-from workflow.process.parent_death import exit_with_parent
-from workflow.process.signals import exit_on_signal, stop_requests
 from workflow.state.journal import Journal
-from workflow.utils.backoff import Backoff
-from workflow.utils.warning_spool import UNLISTED, send_warnings
+from workflow.system.backoff import Backoff
+from workflow.system.process.parent_death import exit_with_parent
+from workflow.system.process.signals import exit_on_signal, stop_requests
+from workflow.system.warning_spool import UNLISTED, send_warnings
 
 log = logging.getLogger(__name__)
 

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 from workflow import streams
 from workflow.config.source import secondary_engine
+from workflow.data.types import Frame, StreamState
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.recorder_main import archive_path, journal_path
 from workflow.driver.source.sources import Source
@@ -28,8 +29,7 @@ from workflow.runtime.supervise import RecorderProcess
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.readers.copier import MISSING
 from workflow.streams.sst.contact import Contact
-from workflow.types import Frame, StreamState
-from workflow.utils.processes import is_suspended
+from workflow.system.processes import is_suspended
 
 log = logging.getLogger(__name__)
 ABOUT_LOSS = {"kind": "lost recorder"}  # `extra` of a warning

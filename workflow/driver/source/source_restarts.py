@@ -12,6 +12,7 @@ import time
 from pathlib import Path
 
 from workflow.config.loader import Config
+from workflow.data.types import StreamState
 from workflow.driver.source.job_context import SIMULATION_LOG, JobContext
 from workflow.driver.source.sources import Source
 from workflow.errors import StreamBroken, StreamTimeout
@@ -26,9 +27,8 @@ from workflow.streams.files.series import is_series, resolve_source
 from workflow.streams.sst.contact import Contact
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.status import OVER
+from workflow.system.backoff import SEARCH_S, Backoff
 from workflow.training.protocols import Progress
-from workflow.types import StreamState
-from workflow.utils.backoff import SEARCH_S, Backoff
 
 log = logging.getLogger(__name__)
 

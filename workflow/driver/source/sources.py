@@ -11,27 +11,27 @@ from pathlib import Path
 from typing import Protocol
 
 from workflow import streams
-from workflow.abilities.source_abilities import discard_iterations
 from workflow.config.source import SourceConfig, secondary_engine
-from workflow.contract import DataContract
+from workflow.data.abilities.source_abilities import discard_iterations
+from workflow.data.contract import DataContract
+from workflow.data.protocols import Producer
+from workflow.data.types import Frame, Hosting, StreamState
 from workflow.driver.planning.plan import Plan
 from workflow.driver.source.producer_main import write_missed
-from workflow.ensemble.multiplexer import Multiplexer
-from workflow.ensemble.used_records import UsedRecords
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import MakeReader, open_stream
+from workflow.ingest.ensemble.multiplexer import Multiplexer
+from workflow.ingest.ensemble.used_records import UsedRecords
 from workflow.ingest.scheduling.member_stream import MemberStream
-from workflow.plugin_protocols import Producer
 from workflow.runtime.supervise import ProducerProcess
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.files.queue import unfinished_reason
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact, contact_name, read_contact, writer_note_path
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
-from workflow.types import Frame, Hosting, StreamState
-from workflow.utils.tracebacks import describe_error, is_explained
-from workflow.utils.warning_spool import UNLISTED
+from workflow.system.tracebacks import describe_error, is_explained
+from workflow.system.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 

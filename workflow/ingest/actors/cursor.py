@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow import streams
-from workflow.abilities.source_abilities import member_of
-from workflow.arrays.ranges import Draw
+from workflow.data.abilities.source_abilities import member_of
+from workflow.data.arrays.ranges import Draw
+from workflow.data.progressions import Progressions
+from workflow.data.protocols import Arrival, StreamReader, Transform
+from workflow.data.tiles import Tiles, tiled
+from workflow.data.types import Box, Dropped, Frame, StreamState
 from workflow.errors import DataError, StreamError
 from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.messages import Admission, IterationInfo, PollResult
-from workflow.ingest.tiles import Tiles, tiled
-from workflow.plugin_protocols import Arrival, StreamReader, Transform
 from workflow.streams.openpmd.shared_boxes import SharedBoxes
 from workflow.streams.openpmd.step import StreamWarnings, take_warnings
 from workflow.streams.readers.proxy import ProxyReader
 from workflow.streams.sst.contact import Contact
-from workflow.types import Box, Dropped, Frame, StreamState
-from workflow.utils.progressions import Progressions
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout

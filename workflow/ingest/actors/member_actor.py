@@ -12,13 +12,16 @@ from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
 
-from workflow.arrays.stored import LARGE_BYTES
-from workflow.ensemble.feeds import Feed, LayoutOpener, Output
-from workflow.ensemble.idle_helpers import close_idle_helpers
-from workflow.ensemble.producer_feed import ProducerFeed
+from workflow.data.arrays.stored import LARGE_BYTES
+from workflow.data.protocols import Transform
+from workflow.data.tiles import Tiles, tiled
+from workflow.data.types import StreamState
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.transform_actor import TransformActor
+from workflow.ingest.ensemble.feeds import Feed, LayoutOpener, Output
+from workflow.ingest.ensemble.idle_helpers import close_idle_helpers
+from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.messages import (
     FeedUpdate,
     HeldOutput,
@@ -28,13 +31,10 @@ from workflow.ingest.messages import (
     OutputId,
     OutputRequest,
 )
-from workflow.ingest.tiles import Tiles, tiled
-from workflow.plugin_protocols import Transform
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import take_warnings
 from workflow.streams.sst.contact import Contact
 from workflow.streams.status import OVER
-from workflow.types import StreamState
 
 POLL_S = 0.002  # between polls of feeds that have no output
 QUICK_S = 0.05  # samples wait for further outputs only as long as those take less than this

@@ -19,16 +19,16 @@ from dataclasses import replace
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
-from workflow.abilities.transform_abilities import RepeatsArrays, supports
-from workflow.arrays import stored
-from workflow.arrays.digests import digest_of
-from workflow.arrays.stored import NO_SOURCE, Source, StoredArray
+from workflow.data.abilities.transform_abilities import RepeatsArrays, supports
+from workflow.data.arrays import stored
+from workflow.data.arrays.digests import digest_of
+from workflow.data.arrays.stored import NO_SOURCE, Source, StoredArray
+from workflow.data.protocols import Transform
+from workflow.data.types import Array, Frame, Sample
 from workflow.ingest import chain as chains
 from workflow.ingest.detached import DetachedList, attached
 from workflow.ingest.messages import DetachedPieces, Pack, Packs, SampleResult
-from workflow.plugin_protocols import Transform
 from workflow.runtime.executor import Executor
-from workflow.types import Array, Frame, Sample
 
 MIN_PIECE_BYTES = 2**10  # smaller arrays, such as parameters, stay with the description
 KNOWN_PIECES = 8  # of repeated arrays, which the driver keeps to recognise them

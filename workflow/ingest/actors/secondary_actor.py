@@ -11,17 +11,17 @@ import time
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from workflow.data.protocols import Transform
+from workflow.data.types import Box, Dropped, Frame, Key
 from workflow.errors import DataError, StreamError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.messages import Admission, PollResult, ReadResult
 from workflow.ingest.secondary_records import SecondaryOutput
-from workflow.plugin_protocols import Transform
 from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.readers.step_reader import StepReader
 from workflow.streams.sst.contact import Contact
-from workflow.types import Box, Dropped, Frame, Key
 
 log = logging.getLogger(__name__)
 

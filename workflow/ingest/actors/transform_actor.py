@@ -17,8 +17,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from workflow.arrays import scans
-from workflow.arrays.ranges import Draw
+from workflow.data.arrays import scans
+from workflow.data.arrays.ranges import Draw
+from workflow.data.protocols import Arrival, Normaliser, Survey, Transform
+from workflow.data.recipes import by_channel
+from workflow.data.tiles import TiledArrival, Tiles
+from workflow.data.types import Array, Box, Dropped, Frame, Key, Sample
+from workflow.data.windows import STACKED
+from workflow.data.windows.division import Outline
 from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
 from workflow.ingest import partition, sketches
@@ -36,14 +42,8 @@ from workflow.ingest.messages import (
     TransformRequest,
     TransformResult,
 )
-from workflow.ingest.tiles import TiledArrival, Tiles
-from workflow.plugin_protocols import Arrival, Normaliser, Survey, Transform
-from workflow.process.recipes import by_channel
 from workflow.streams.sst.contact import Contact
 from workflow.streams.sst.tuning import keep_freed_memory
-from workflow.types import Array, Box, Dropped, Frame, Key, Sample
-from workflow.windows import STACKED
-from workflow.windows.division import Outline
 
 BY_CHOICE = "select"  # `Dropped.by` for boxes that the config excludes
 CHECKED_VALUES = 256  # of each array, by which a resumed run recognises its source

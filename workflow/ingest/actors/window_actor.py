@@ -13,19 +13,19 @@ from typing import Any
 
 import numpy as np
 
-from workflow.arrays import stored
-from workflow.arrays.stored import NO_SOURCE, Source
+from workflow.data.arrays import stored
+from workflow.data.arrays.stored import NO_SOURCE, Source
+from workflow.data.protocols import Normaliser, Transform
+from workflow.data.recipes import by_channel
+from workflow.data.types import Array, Dropped, Frame, Sample
+from workflow.data.windows import TimeWindows
+from workflow.data.windows.division import Tracks
 from workflow.errors import PayloadLost
 from workflow.ingest import chain as chains
 from workflow.ingest.actors import packing
 from workflow.ingest.detached import attached
 from workflow.ingest.messages import Packs, SampleResult, WindowOrder, WindowReply, WindowRequest
 from workflow.ingest.partition import ShardGroups
-from workflow.plugin_protocols import Normaliser, Transform
-from workflow.process.recipes import by_channel
-from workflow.types import Array, Dropped, Frame, Sample
-from workflow.windows import TimeWindows
-from workflow.windows.division import Tracks
 
 
 class WindowActor:

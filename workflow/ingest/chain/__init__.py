@@ -1,7 +1,7 @@
 """Describe, validate and apply a chain of transforms.
 
-A chain is a sequence of `workflow.plugin_protocols.Transform` stages in config order. Their optional
-members are the protocols of `workflow.abilities.transform_abilities`.
+A chain is a sequence of `workflow.data.protocols.Transform` stages in config order. Their optional
+members are the protocols of `workflow.data.abilities.transform_abilities`.
 
     description   the records that a chain reads, the arrays that it makes, and its time window
     checks        errors in a chain, found before any frame is read
@@ -9,7 +9,7 @@ members are the protocols of `workflow.abilities.transform_abilities`.
     apply         from a frame to a sample
 """
 
-from workflow.abilities.transform_abilities import Shape
+from workflow.data.abilities.transform_abilities import Shape
 from workflow.ingest.chain.apply import (
     add_to_window,
     complete,

@@ -24,17 +24,22 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike
 
-from workflow.abilities import ragged
-from workflow.abilities import transform_abilities as abilities
-from workflow.abilities.context_arrays import TIME_STEP, context_of, without_context
-from workflow.abilities.transform_abilities import (
+from workflow.data.abilities import ragged
+from workflow.data.abilities import transform_abilities as abilities
+from workflow.data.abilities.context_arrays import TIME_STEP, context_of, without_context
+from workflow.data.abilities.transform_abilities import (
     InspectsFrames,
     NormalisesByChannel,
     ReadsOnlyNeeds,
     StacksFrames,
     supports,
 )
-from workflow.arrays import stored
+from workflow.data.arrays import stored
+from workflow.data.protocols import Normaliser, Transform
+from workflow.data.recipes import by_channel
+from workflow.data.types import Array, Dropped, Frame, Sample
+from workflow.data.windows import STACKED
+from workflow.data.windows.steps import INPUT, TARGET
 from workflow.errors import ConfigError
 from workflow.ingest.chain.description import (
     after_window,
@@ -52,13 +57,8 @@ from workflow.ingest.chain.description import (
 )
 from workflow.ingest.chain.field_check import FieldCheck
 from workflow.ingest.chain.sampling import frame_rng
-from workflow.plugin_protocols import Normaliser, Transform
-from workflow.process.recipes import by_channel
 from workflow.scoring import fingerprints
-from workflow.types import Array, Dropped, Frame, Sample
-from workflow.utils.tracebacks import describe_error
-from workflow.windows import STACKED
-from workflow.windows.steps import INPUT, TARGET
+from workflow.system.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 

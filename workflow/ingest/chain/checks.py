@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from workflow.abilities import transform_abilities as abilities
-from workflow.abilities.transform_abilities import ChecksPlace, FixesCounts, supports
-from workflow.contract.particle_names import WEIGHTING, WEIGHTS, likely_weights
+from workflow.data.abilities import transform_abilities as abilities
+from workflow.data.abilities.transform_abilities import ChecksPlace, FixesCounts, supports
+from workflow.data.contract.particle_names import WEIGHTING, WEIGHTS, likely_weights
+from workflow.data.plugins import suggest_name
+from workflow.data.protocols import Transform
 from workflow.errors import INIT_ADVICE, ConfigError
 from workflow.ingest.chain.description import (
     from_stream,
@@ -16,8 +18,6 @@ from workflow.ingest.chain.description import (
     shapes_match,
     stage_name,
 )
-from workflow.plugin_protocols import Transform
-from workflow.plugins import suggest_name
 from workflow.streams.openpmd.step import StreamWarnings
 
 

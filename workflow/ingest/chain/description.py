@@ -2,16 +2,16 @@
 
 A stage declares an axis as -1 if its length is the frame's current particle count. Samples are
 stacked into batches, so an earlier stage must fix the count of that species, unless the chain ends
-with `workflow.abilities.ragged.Ragged`. None, for an axis or a whole shape, leaves it to the data.
+with `workflow.data.abilities.ragged.Ragged`. None, for an axis or a whole shape, leaves it to the data.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 
-from workflow.abilities import ragged
-from workflow.abilities import transform_abilities as abilities
-from workflow.abilities.transform_abilities import (
+from workflow.data.abilities import ragged
+from workflow.data.abilities import transform_abilities as abilities
+from workflow.data.abilities.transform_abilities import (
     FixesCounts,
     HasWindows,
     KeepsReferences,
@@ -20,12 +20,12 @@ from workflow.abilities.transform_abilities import (
     Shape,
     supports,
 )
-from workflow.arrays.ranges import RangeSampling
+from workflow.data.arrays.ranges import RangeSampling
+from workflow.data.protocols import Transform
+from workflow.data.types import Box
+from workflow.data.windows import TimeWindows
+from workflow.data.windows.steps import EDGES, INPUT, TARGET
 from workflow.errors import DataError
-from workflow.plugin_protocols import Transform
-from workflow.types import Box
-from workflow.windows import TimeWindows
-from workflow.windows.steps import EDGES, INPUT, TARGET
 
 
 def stage_name(stage: Transform) -> str:

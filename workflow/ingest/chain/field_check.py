@@ -8,10 +8,10 @@ from functools import cached_property
 
 import numpy as np
 
+from workflow.data.protocols import Transform
+from workflow.data.types import Array, Dropped, Frame
+from workflow.data.windows import TimeWindows
 from workflow.ingest.chain.description import field_arrays, time_windows
-from workflow.plugin_protocols import Transform
-from workflow.types import Array, Dropped, Frame
-from workflow.windows import TimeWindows
 
 
 @dataclass(frozen=True)

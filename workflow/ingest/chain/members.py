@@ -5,9 +5,9 @@ from __future__ import annotations
 import copy
 from collections.abc import Sequence
 
-from workflow.abilities.transform_abilities import Remembers, supports
-from workflow.plugin_protocols import Transform
-from workflow.types import Frame
+from workflow.data.abilities.transform_abilities import Remembers, supports
+from workflow.data.protocols import Transform
+from workflow.data.types import Frame
 
 
 class MemberChains:

@@ -8,10 +8,10 @@ from functools import partial
 
 import numpy as np
 
-from workflow.arrays.ranges import Draw, Ranges, RangeSampling, all_equal
+from workflow.data.arrays.ranges import Draw, Ranges, RangeSampling, all_equal
+from workflow.data.protocols import Transform
+from workflow.data.types import Dropped, Frame, Key
 from workflow.ingest.chain.description import partial_reads
-from workflow.plugin_protocols import Transform
-from workflow.types import Dropped, Frame, Key
 
 
 def frame_rng(seed: int, key: Key, *, before: str = "") -> np.random.Generator:

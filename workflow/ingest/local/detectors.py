@@ -16,14 +16,14 @@ from typing import Any, Literal, Protocol
 import numpy as np
 
 from workflow import streams
-from workflow.abilities.transform_abilities import supports
+from workflow.data.abilities.transform_abilities import supports
+from workflow.data.protocols import Arrival
+from workflow.data.types import PER_TIME, Array, Frame, Series
 from workflow.ingest.local.offline import find_generations
-from workflow.plugin_protocols import Arrival
 from workflow.streams.files.series import detect_engine
 from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUENCY
 from workflow.streams.readers.copier import POLL_S
 from workflow.streams.status import OVER
-from workflow.types import PER_TIME, Array, Frame, Series
 
 
 class DescribesSeries(Protocol):

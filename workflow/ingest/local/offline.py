@@ -21,14 +21,15 @@ from pathlib import Path
 from typing import Any
 
 from workflow import streams
-from workflow.arrays.ranges import Draw
+from workflow.data.arrays.ranges import Draw
+from workflow.data.protocols import Arrival, Transform
+from workflow.data.tiles import Tiles, tiled
+from workflow.data.types import Box, Dropped, Frame, StreamState
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamBroken
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.transform_actor import merge_iteration
 from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.secondary_records import SecondaryOutput
-from workflow.ingest.tiles import Tiles, tiled
-from workflow.plugin_protocols import Arrival, Transform
 from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
 from workflow.streams.join import Join, PolledInput
 from workflow.streams.layouts.spec import SourceLayout
@@ -37,7 +38,6 @@ from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.readers.copier import POLL_S
 from workflow.streams.readers.step_reader import StepReader
-from workflow.types import Box, Dropped, Frame, StreamState
 
 log = logging.getLogger(__name__)
 

@@ -14,9 +14,11 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from workflow.abilities.transform_abilities import NamesParameters, supports
-from workflow.contract import DataContract
-from workflow.contract.ranges import RangeCheck
+from workflow.data.abilities.transform_abilities import NamesParameters, supports
+from workflow.data.contract import DataContract
+from workflow.data.contract.ranges import RangeCheck
+from workflow.data.protocols import Transform
+from workflow.data.types import DropKind, Dropped, Frame, Sample
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.contracts import (
@@ -26,8 +28,6 @@ from workflow.ingest.contracts import (
     with_known_grids,
     with_known_units,
 )
-from workflow.plugin_protocols import Transform
-from workflow.types import DropKind, Dropped, Frame, Sample
 
 log = logging.getLogger(__name__)
 

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from transforms.fields import Parameters
-from workflow.abilities import transform_abilities as abilities
-from workflow.abilities.model_abilities import given_fields
-from workflow.abilities.transform_abilities import (
+from workflow.data.abilities import transform_abilities as abilities
+from workflow.data.abilities.model_abilities import given_fields
+from workflow.data.abilities.transform_abilities import (
     Unrolls,
     WrapsFunction,
     parameter_names,
@@ -20,15 +20,15 @@ from workflow.abilities.transform_abilities import (
     supports,
     taken_arrays,
 )
-from workflow.contract import DataContract
+from workflow.data.contract import DataContract
+from workflow.data.plugins import Call
+from workflow.data.protocols import Transform
+from workflow.data.types import Dropped, Frame
+from workflow.data.windows import TimeWindows
+from workflow.data.windows.period import INTERVAL
+from workflow.data.windows.steps import TARGET
+from workflow.data.windows.trajectories import Spacing
 from workflow.ingest import chain as chains
-from workflow.plugin_protocols import Transform
-from workflow.plugins import Call
-from workflow.types import Dropped, Frame
-from workflow.windows import TimeWindows
-from workflow.windows.period import INTERVAL
-from workflow.windows.steps import TARGET
-from workflow.windows.trajectories import Spacing
 
 log = logging.getLogger(__name__)
 

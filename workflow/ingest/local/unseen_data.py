@@ -13,17 +13,19 @@ from pathlib import Path
 from typing import Any
 
 from workflow import streams
-from workflow.abilities.transform_abilities import parameter_names
 from workflow.config.loader import Config, load_config
 from workflow.config.source import SourceConfig
-from workflow.contract import DataContract
-from workflow.contract.description import Interval
-from workflow.ensemble.arguments import Arguments
-from workflow.ensemble.design import MemberSpec
-from workflow.ensemble.multiplexer import PAUSE_S, Multiplexer
-from workflow.ensemble.producer_feed import ProducerFeed
+from workflow.data.abilities.transform_abilities import parameter_names
+from workflow.data.contract import DataContract
+from workflow.data.contract.description import Interval
+from workflow.data.protocols import Transform
+from workflow.data.types import Frame, Sample
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
+from workflow.ingest.ensemble.arguments import Arguments
+from workflow.ingest.ensemble.design import MemberSpec
+from workflow.ingest.ensemble.multiplexer import PAUSE_S, Multiplexer
+from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.intervals import OutputIntervals
 from workflow.ingest.local.offline import (
     Iteration,
@@ -36,7 +38,6 @@ from workflow.ingest.local.offline import (
     read_iterations,
 )
 from workflow.ingest.local.pipeline import Pipeline
-from workflow.plugin_protocols import Transform
 from workflow.streams.files.names import is_glob
 from workflow.streams.files.series import detect_engine, resolve_source, series_exists
 from workflow.streams.layouts.formats import is_openpmd
@@ -44,8 +45,7 @@ from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.iteration import open_layout
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import Frame, Sample
-from workflow.utils.commands import billow_command
+from workflow.system.commands import billow_command
 
 log = logging.getLogger(__name__)
 
@@ -171,7 +171,7 @@ def layout_of(
     engine = detect_engine(path)
     if is_openpmd(path, engine) is not False or _fits(declared, series, chain):
         return assumed
-    from workflow.suggestion.layouts.infer import infer_layout  # only plain arrays need it
+    from workflow.streams.layout_inference.infer import infer_layout  # only plain arrays need it
 
     try:
         layout = infer_layout(path, engine).layout

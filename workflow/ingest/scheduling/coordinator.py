@@ -24,8 +24,10 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from workflow.arrays.stored import Source
 from workflow.config.schema import TransformsConfig
+from workflow.data.arrays.stored import Source
+from workflow.data.protocols import Assignment
+from workflow.data.types import StreamState
 from workflow.errors import (
     BillowError,
     ConfigError,
@@ -59,14 +61,12 @@ from workflow.ingest.scheduling.mover import FrameMover
 from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.ingest.scheduling.readers import STUCK_S, Lease, ReaderState
 from workflow.ingest.scheduling.stream_join import SecondaryStream, StreamJoin
-from workflow.plugin_protocols import Assignment
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
 from workflow.runtime.waits import STALLED_S, with_start
 from workflow.streams.sst.contact import Contact, explain_hang
 from workflow.streams.sst.presence import adios_version
 from workflow.streams.status import OVER, StreamStatus
-from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
 

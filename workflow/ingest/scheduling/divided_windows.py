@@ -1,7 +1,7 @@
 """Time windows whose tracks are with the window actors, so that the driver sees no frame.
 
 The driver keeps what all boxes share, and checks each iteration by its outline; see
-`workflow.windows.division`. The iterations that it admits wait in a queue. Each actor gets its
+`workflow.data.windows.division`. The iterations that it admits wait in a queue. Each actor gets its
 frames of all of them in one call, with its tracks, and returns the samples and the new tracks.
 The tracks thus survive the loss of any actor or machine, and a checkpoint can take them at any
 iteration.
@@ -18,8 +18,10 @@ from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
 
-from workflow.arrays import stored
-from workflow.arrays.stored import Source
+from workflow.data.arrays import stored
+from workflow.data.arrays.stored import Source
+from workflow.data.types import Array
+from workflow.data.windows import TimeWindows
 from workflow.errors import PayloadLost
 from workflow.ingest import detached
 from workflow.ingest.actors.window_actor import attach_tracks, detach_tracks
@@ -32,8 +34,6 @@ from workflow.ingest.scheduling.window_jobs import (
     WindowJob,
 )
 from workflow.runtime.executor import Executor, RefItem, SharedArgument
-from workflow.types import Array
-from workflow.windows import TimeWindows
 
 
 class HeldTracks(NamedTuple):

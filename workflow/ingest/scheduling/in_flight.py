@@ -22,8 +22,11 @@ from operator import attrgetter
 from typing import Any
 
 from workflow.config.schema import TransformsConfig
-from workflow.contract import DataContract
-from workflow.contract.ranges import widened
+from workflow.data.contract import DataContract
+from workflow.data.contract.ranges import widened
+from workflow.data.progressions import Progressions
+from workflow.data.protocols import Assignment
+from workflow.data.types import Array, Box, Dropped, Key
 from workflow.errors import ConfigError
 from workflow.ingest import assignments, partition, sketches
 from workflow.ingest.actors import packing
@@ -47,13 +50,10 @@ from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.ingest.scheduling.outcomes import BY_STREAM_JOIN, OutcomeLog
 from workflow.ingest.scheduling.reconcile import ArrivalOrder, stream_generation
 from workflow.ingest.scheduling.window_jobs import OrderedResult
-from workflow.plugin_protocols import Assignment
 from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
 from workflow.state.ledger import OVER_LIMIT, ByteCounts, Ledger
-from workflow.types import Array, Box, Dropped, Key
-from workflow.utils.prefixes import under, with_prefixes
-from workflow.utils.progressions import Progressions
+from workflow.system.prefixes import under, with_prefixes
 
 log = logging.getLogger(__name__)
 

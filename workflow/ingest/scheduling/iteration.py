@@ -9,7 +9,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from workflow.contract import DataContract
+from workflow.data.contract import DataContract
+from workflow.data.types import Box, Key, Member
+from workflow.data.windows.division import Outline
 from workflow.ingest.assumptions import Evidence
 from workflow.ingest.descriptors import Descriptors, Regime, SketchHistory
 from workflow.ingest.messages import Pack, TransformRequest, TransformResult
@@ -21,8 +23,6 @@ from workflow.ingest.sketches import Sketches
 from workflow.state.box_sets import BoxSet
 from workflow.state.ledger import ByteCounts
 from workflow.streams.openpmd.shared_boxes import SharedBoxes
-from workflow.types import Box, Key, Member
-from workflow.windows.division import Outline
 
 
 class SecondaryFrames(NamedTuple):

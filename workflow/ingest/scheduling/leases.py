@@ -15,11 +15,11 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 
+from workflow.data.protocols import Assignment
 from workflow.ingest import assignments
 from workflow.ingest.messages import Share
 from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.readers import POLL_WAIT_S, Lease, ReaderState
-from workflow.plugin_protocols import Assignment
 
 LONGEST = 16  # iterations, if there are several readers
 LEASE_BYTES = 2**24  # that one of them may return; larger outputs take longer than their calls

@@ -8,13 +8,13 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from workflow.config.loader import Config
-from workflow.ensemble.feeds import Output
-from workflow.ensemble.history import write_published
-from workflow.ensemble.multiplexer import Multiplexer, Published
+from workflow.data.types import StreamState
 from workflow.errors import BillowError, NodeLost
+from workflow.ingest.ensemble.feeds import Output
+from workflow.ingest.ensemble.history import write_published
+from workflow.ingest.ensemble.multiplexer import Multiplexer, Published
 from workflow.ingest.messages import FeedUpdate, HeldOutput
 from workflow.state.journal import Journal
-from workflow.types import StreamState
 
 
 class MemberStream:
@@ -84,7 +84,7 @@ class MemberStream:
 
 @dataclass(eq=False)
 class RemoteFeed:
-    """A `workflow.ensemble.feeds.Feed` that stands for one in an actor."""
+    """A `workflow.ingest.ensemble.feeds.Feed` that stands for one in an actor."""
 
     actor: str  # "" once that actor is lost
     pid: int | None

@@ -15,12 +15,13 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-from workflow.arrays.stored import LARGE_BYTES
 from workflow.config.source import SourceConfig
-from workflow.ensemble.feeds import MakeFeed, Output
-from workflow.ensemble.multiplexer import Published
+from workflow.data.arrays.stored import LARGE_BYTES
+from workflow.data.types import StreamState
 from workflow.errors import BillowError, NodeLost
 from workflow.ingest.actors.member_actor import BURST, QUICK_S
+from workflow.ingest.ensemble.feeds import MakeFeed, Output
+from workflow.ingest.ensemble.multiplexer import Published
 from workflow.ingest.messages import (
     HeldOutput,
     MemberRequest,
@@ -34,7 +35,6 @@ from workflow.ingest.scheduling.readers import ReaderState
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture
 from workflow.runtime.waits import with_start
-from workflow.types import StreamState
 
 WAIT_S = 0.05  # for which an actor polls its feeds in one call
 MAX_BACKLOG = 128  # times `transforms.prefetch`

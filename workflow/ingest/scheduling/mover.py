@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from workflow.arrays import stored
-from workflow.arrays.stored import Source
+from workflow.data.arrays import stored
+from workflow.data.arrays.stored import Source
 from workflow.errors import BillowError
 from workflow.ingest.detached import DetachedList
 from workflow.ingest.messages import Pack

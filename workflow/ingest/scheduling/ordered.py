@@ -18,7 +18,9 @@ from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 
-from workflow.arrays import stored
+from workflow.data.arrays import stored
+from workflow.data.protocols import Normaliser, Transform
+from workflow.data.types import Dropped, Frame, Sample
 from workflow.errors import PayloadLost
 from workflow.ingest import chain as chains
 from workflow.ingest.detached import fetch_list
@@ -31,9 +33,7 @@ from workflow.ingest.scheduling.window_jobs import (
     WindowActors,
     WindowJob,
 )
-from workflow.plugin_protocols import Normaliser, Transform
 from workflow.runtime.dispatcher import DriverContext
-from workflow.types import Dropped, Frame, Sample
 
 # A run with fewer of either is spared the window actors' processes and calls.
 FEWEST_READERS = 4

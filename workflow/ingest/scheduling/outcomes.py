@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
+from workflow.data.types import DropKind, Dropped, Key
 from workflow.ingest.actors.transform_actor import BY_CHOICE
 from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
 from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
-from workflow.types import DropKind, Dropped, Key
 
 log = logging.getLogger(__name__)
 

@@ -12,13 +12,13 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from workflow.data.types import StreamState
 from workflow.errors import DataError
 from workflow.ingest.messages import IterationInfo, ReadResult, Share
 from workflow.runtime.dispatcher import Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
 from workflow.state.journal import Journal
 from workflow.streams.sst.contact import Contact
-from workflow.types import StreamState
 
 RETRY_S = 0.1  # interval between attempts after a refused connection
 STUCK_S = 2.0  # an actor whose call on a lost stream takes longer is replaced

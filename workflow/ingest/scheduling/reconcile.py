@@ -11,10 +11,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 
+from workflow.data.progressions import Progressions
+from workflow.data.types import Key
 from workflow.ingest.messages import IterationInfo
 from workflow.state.ledger import PASSED_OVER, BoxOutcome, Ledger
-from workflow.types import Key
-from workflow.utils.progressions import Progressions
 
 log = logging.getLogger(__name__)
 

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from workflow.data.types import Box, StreamState
 from workflow.errors import (
     BillowError,
     ConsequentLoss,
@@ -50,7 +51,6 @@ from workflow.streams.join import Join, JoinInput
 from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact
-from workflow.types import Box, StreamState
 
 log = logging.getLogger(__name__)
 

@@ -11,6 +11,8 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
+from workflow.data.types import Array, Dropped, Member
+from workflow.data.windows.division import Outline
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.ingest import detached
 from workflow.ingest.actors import packing
@@ -24,8 +26,6 @@ from workflow.runtime.executor import (
     SharedArgument,
     object_exists,
 )
-from workflow.types import Array, Dropped, Member
-from workflow.windows.division import Outline
 
 
 @dataclass(frozen=True, kw_only=True)

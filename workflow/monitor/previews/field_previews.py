@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.monitor.thumbnails import SIDE, Axis, encode_thumbnail
 from workflow.scoring.domain import axis_name
-from workflow.types import Array
 
 EVENT = "learner/field"  # `step` is the training step
 PANELS = ("truth", "prediction", "error")

@@ -9,9 +9,9 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.monitor.previews.field_previews import MAX_POINTS
 from workflow.monitor.thumbnails import axis_width
-from workflow.types import Array
 
 EVENT = "learner/inversion"  # `step` is the training step
 VERSION = 2  # 2 adds `x` and `unit`, if the spectra are in physical units

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.monitor.previews.field_previews import MAX_POINTS, plane_axes, views_of
 from workflow.monitor.thumbnails import encode_thumbnail
-from workflow.types import Array
 
 EVENT = "learner/rollout_film"  # `step` is the training step
 VERSION = 1

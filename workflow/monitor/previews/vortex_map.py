@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array, Sample, Span
 from workflow.monitor.thumbnails import SIDE, Axis, encode_with_gaps
-from workflow.types import Array, Sample, Span
 
 MIN_SCALE = 0.01  # of the colours, so that the noise of cold beams does not look like vortices
 

@@ -17,16 +17,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
-from workflow.process.parent_death import Lifeline
-from workflow.process.signals import STOPS
-from workflow.process.spawn import spawn
 from workflow.runtime.ray_private import launcher
 from workflow.runtime.ray_private.launcher import FORK_SERVERS
 from workflow.runtime.ray_private.versions import is_tested
 from workflow.runtime.ray_variables import LOCAL_RAY, NO_ROUTE_LOOKUP, OWN_RAY, QUIET
 from workflow.streams.sst.tuning import TUNABLES, reader_environment
-from workflow.utils import gpus
-from workflow.utils.processes import PYTHON, python_environment
+from workflow.system import gpus
+from workflow.system.process.parent_death import Lifeline
+from workflow.system.process.signals import STOPS
+from workflow.system.process.spawn import spawn
+from workflow.system.processes import PYTHON, python_environment
 
 if TYPE_CHECKING:
     from workflow.config.loader import Config
@@ -39,9 +39,9 @@ MEMBERS = ("workflow.ingest.actors.member_actor", "transforms.fields")
 SHARDS = (*ALL, "workflow.training.replay.shard_server", "learners.replay")
 LEARNERS = (*SHARDS, "learners.peers.worker", "workflow.training.validation.validator")
 TORCH_OPTIM = "torch._dynamo"  # which takes as long to import as the rest of PyTorch
-KERNELS = "workflow.arrays.kernels"
+KERNELS = "workflow.data.arrays.kernels"
 FORKED_MEMBERS = (
-    "workflow.ensemble.member_main",
+    "workflow.ingest.ensemble.member_main",
     "workflow.streams.writers.adios",
     "numba.np.arraymath",  # which the first kernel would import
 )

@@ -16,9 +16,9 @@ import socket
 import sys
 from collections.abc import Mapping
 
-from workflow.process.parent_death import Lifeline, exit_with_parent, exit_with_pipe
-from workflow.process.signals import STOPS
 from workflow.runtime.ray_private.launcher import AGENT, EXIT_CODE, MEMBER, peer_of
+from workflow.system.process.parent_death import Lifeline, exit_with_parent, exit_with_pipe
+from workflow.system.process.signals import STOPS
 
 # Libraries read these variables when they are loaded, so a fork cannot have other values.
 READ_ON_IMPORT = (

@@ -25,12 +25,12 @@ import ray._private.worker
 import ray._raylet
 
 from workflow.errors import BillowError, ClusterLost, ConfigError
-from workflow.process.signals import StopWaiting
 from workflow.runtime.ray_private import fork_server, launcher
 from workflow.runtime.ray_private.guards import replaced
 from workflow.runtime.ray_variables import START_S
-from workflow.utils import limits
-from workflow.utils.processes import kill_tree
+from workflow.system import limits
+from workflow.system.process.signals import StopWaiting
+from workflow.system.processes import kill_tree
 
 log = logging.getLogger(__name__)
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from workflow.utils.processes import is_alive
+from workflow.system.processes import is_alive
 
 STARTED = re.compile(r"Started worker process with pid (\d+)(?:.* worker_id=(\w+))?")
 REGISTERED = "Initializing worker at address"  # in the worker's own log

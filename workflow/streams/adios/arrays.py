@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import DataError, StreamBroken
 from workflow.streams.adios.engine import (
     DTYPES,
@@ -18,7 +19,6 @@ from workflow.streams.adios.engine import (
 )
 from workflow.streams.layouts.store import ArrayInfo, slices
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
 
 
 class ArrayStep(EngineStep):

@@ -16,7 +16,6 @@ from workflow.errors import (
     StreamBroken,
     StreamTimeout,
 )
-from workflow.process.watchdog import kill_on_timeout
 from workflow.streams.adios.arrays import ArrayStep
 from workflow.streams.adios.engine import (
     FlattenedEngine,
@@ -49,6 +48,7 @@ from workflow.streams.sst.gate import Gate
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
 from workflow.streams.sst.routes import interface_towards, is_refused
 from workflow.streams.sst.tuning import NoDelaySockets
+from workflow.system.process.watchdog import kill_on_timeout
 
 Status = bindings.StepStatus
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
 from workflow.streams.files.bp import is_flattened
 from workflow.streams.hdf5.client import FileClient
 from workflow.streams.hdf5.contents import ApiContents
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
 
 
 class Decompressor:

@@ -28,8 +28,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError, StreamBroken, StreamError
-from workflow.process import channel
 from workflow.streams.adios.index import CHANGED, INDEX, IndexCache
 from workflow.streams.backpressure import queue_limit
 from workflow.streams.layouts.store import slices
@@ -41,8 +41,8 @@ from workflow.streams.openpmd.step import (
     fill_unwritten,
     is_covered,
 )
-from workflow.types import Array
-from workflow.utils.network import INTERFACE
+from workflow.system.network import INTERFACE
+from workflow.system.process import channel
 
 DTYPES = {
     "char": "i1",

@@ -25,7 +25,7 @@ from filelock import SoftFileLease
 from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
 from workflow.streams.sst.access import NewListeners
 from workflow.streams.sst.routes import NUMBER, integer_attributes, writer_address
-from workflow.utils.processes import machine_id, start_time
+from workflow.system.processes import machine_id, start_time
 
 log = logging.getLogger(__name__)
 

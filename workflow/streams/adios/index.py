@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.streams.openpmd.labels import LABEL
 from workflow.streams.openpmd.schema import GROUPS, PATCHES, RANK_TABLE, GlobalArray
-from workflow.types import Array
 
 CHANGED = "__billow_changed"  # names of the attributes that changed since the previous step
 INDEX = "__billow_index"  # step, hash of names, count of small values; all shapes; small values

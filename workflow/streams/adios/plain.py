@@ -13,9 +13,9 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import DIMENSIONLESS, Array
 from workflow.streams.openpmd.schema import AXES, MESHES, SNAPSHOT, encoding_attributes
 from workflow.streams.openpmd.step import DOOR, Span, StreamStep, StreamWarnings
-from workflow.types import DIMENSIONLESS, Array
 
 BASE = "/data/"
 

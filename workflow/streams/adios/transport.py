@@ -13,8 +13,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from workflow.errors import ConfigError
-from workflow.utils.memory_files import create_memory_file
-from workflow.utils.processes import STDERR
+from workflow.system.memory_files import create_memory_file
+from workflow.system.processes import STDERR
 
 MISSING = re.compile(rb"The writer is using the (\S+) DataPlane")
 

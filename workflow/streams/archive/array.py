@@ -30,9 +30,9 @@ from numcodecs import blosc
 from zarr.codecs import BloscCodec, BytesCodec, Crc32cCodec, ShardingCodec
 from zarr.storage import MemoryStore
 
+from workflow.data.types import Array
 from workflow.errors import DataError
-from workflow.types import Array
-from workflow.utils.files import replacing
+from workflow.system.files import replacing
 
 KINDS = "iufc"  # numeric only; other dtypes, especially objects, are never written or read
 ABSENT = 2**64 - 1  # index entry of a missing chunk

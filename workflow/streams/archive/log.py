@@ -25,10 +25,10 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.streams.archive.array import checked_type
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
 
 LOG = Path("iterations") / "log.jsonl"  # inside an array's folder, where zarr looks for no node
 NOTE = Path("iterations") / "billow.writer"

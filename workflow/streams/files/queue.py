@@ -36,8 +36,8 @@ from workflow.streams.files.series import (
     similar_files,
 )
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.utils.backoff import SEARCH_S, Backoff
-from workflow.utils.files import nearest_existing
+from workflow.system.backoff import SEARCH_S, Backoff
+from workflow.system.files import nearest_existing
 
 SCAN_S = 0.1  # minimum interval between scans while waiting, to spare shared file systems
 RECENT_S = 10.0  # a series that changed this recently looks unfinished

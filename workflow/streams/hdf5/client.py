@@ -8,13 +8,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TypeVar, TypeVarTuple
 
+from workflow.data.types import Array
 from workflow.errors import BillowError, ConfigError, DataError
-from workflow.process.helper import HelperLost, HelperProcess
-from workflow.process.service import Service
 from workflow.streams.hdf5.contents import ApiContents, OpenFile, Skipped
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
-from workflow.utils.install import install_command
+from workflow.system.install import install_command
+from workflow.system.process.helper import HelperLost, HelperProcess
+from workflow.system.process.service import Service
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")

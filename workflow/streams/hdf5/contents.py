@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
+from workflow.data.types import Array
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
 
 
 @dataclass(kw_only=True)

@@ -13,12 +13,12 @@ from typing import Any
 import h5py
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.layouts.hdf5_gaps import Gaps
 from workflow.streams.layouts.store import slices
 from workflow.streams.openpmd.schema import RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
 
 
 class H5pyFile:

@@ -15,11 +15,11 @@ from typing import Any
 import numpy as np
 import openpmd_api as io
 
+from workflow.data.types import Array
 from workflow.streams.files.bp import remove_profile
 from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
-from workflow.utils.processes import STDERR
+from workflow.system.processes import STDERR
 
 SCALAR = io.Mesh_Record_Component.SCALAR
 SKIP_REPORT = re.compile(r"(?im)^.*skip.*(?:\n(?:Read Error|Object type|Error type|Further).*)*")

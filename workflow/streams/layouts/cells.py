@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.streams.layouts.decoding import unit_label
 from workflow.streams.layouts.edges import POLYGON, SIDES, shape_of, without_counts
 from workflow.streams.layouts.outputs import Output, expand
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
 
 
 class CellBlock(NamedTuple):

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.types import Array
-from workflow.utils.install import install_command
+from workflow.system.install import install_command
 
 PACKING = ("scale_factor", "add_offset")
 NO_UNIT = ("-", "none", "unknown", "n/a", "dimensionless", "nondimensional", "unitless")

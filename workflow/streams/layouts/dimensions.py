@@ -8,11 +8,11 @@ from typing import Any
 
 import numpy as np
 
-from workflow.contract.comparison import USUAL_AXES
+from workflow.data.contract.comparison import USUAL_AXES
+from workflow.data.types import Array, Dimension
 from workflow.streams.layouts.decoding import unit_label
 from workflow.streams.layouts.spec import ArraySpec
 from workflow.streams.layouts.store import ArrayInfo
-from workflow.types import Array, Dimension
 
 Labels = tuple[float | str, ...]
 NORTH = re.compile(r"degrees?[_ ]?n(orth)?")

@@ -6,8 +6,8 @@ from itertools import combinations
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import DataError
-from workflow.types import Array
 
 
 def _ring(*nodes: int) -> list[tuple[int, int]]:

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import DIMENSIONLESS, Array, Dimension
 from workflow.errors import DataError
 from workflow.streams.layouts.dimensions import (
     as_labels,
@@ -23,7 +24,6 @@ from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.view import ArrayView
 from workflow.streams.openpmd.schema import AXES, DIMENSIONS, UNIT_LABEL
 from workflow.streams.openpmd.step import Span
-from workflow.types import DIMENSIONLESS, Array, Dimension
 
 UNEVEN = 0.01  # of a cell; allows for coordinates in single precision
 NO_DIMENSION = np.array(DIMENSIONLESS)

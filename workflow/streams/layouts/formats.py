@@ -20,7 +20,7 @@ from workflow.streams.layouts.npy_store import NpyStore, TensorStore
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.store import FileStore
 from workflow.streams.layouts.xarray_store import XarrayStore, variables_of
-from workflow.utils.install import install_command
+from workflow.system.install import install_command
 
 MID_WRITE = (DataError, OSError, RuntimeError, KeyError)  # from a file that is being written
 OPENPMD_NAMES = (b"/openPMD", b"__openPMD", b"/basePath")

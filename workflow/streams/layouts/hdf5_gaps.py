@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import h5py
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.streams.layouts.store import uniform_chunks, warn_once
-from workflow.types import Array
 
 MAX_DEPTH = 4  # of virtual datasets whose sources are virtual too
 

@@ -12,11 +12,11 @@ from typing import Any
 import h5py
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.state.file_times import ChangeWatch
 from workflow.streams.files.queue import fingerprint
 from workflow.streams.layouts.hdf5_gaps import Gaps, open_hdf5
 from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute
-from workflow.types import Array
 
 OPEN_DATASETS = 64  # each has a chunk cache
 RETRIES, RETRY_S = 100, 0.1  # of a read that meets a writer between two flushes

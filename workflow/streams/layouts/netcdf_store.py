@@ -9,10 +9,10 @@ from typing import Any
 import netCDF4
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.streams.layouts.netcdf_size import required_bytes
 from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute
-from workflow.types import Array
 
 
 class NetcdfStore(FileStore):

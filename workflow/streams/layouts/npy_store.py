@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore
-from workflow.types import Array
 
 ONLY_ARRAY = "data"  # the name of an array that is a whole file
 
@@ -53,7 +53,7 @@ class TensorStore(MappedStore):
     """The tensor "data", or those of nested dicts and lists, such as "train/0/u"."""
 
     def __init__(self, path: Path) -> None:
-        from learners.data.tensor_files import read_tensors
+        from workflow.streams.layouts.tensor_files import read_tensors
 
         tensors = read_tensors(path)
         super().__init__({name or ONLY_ARRAY: array for name, array in tensors.items()})

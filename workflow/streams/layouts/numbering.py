@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from workflow.data.types import Member
 from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.output_count import OutputCount
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.types import Member
 
 if TYPE_CHECKING:
     from workflow.streams.openpmd.iteration import Iteration

@@ -11,9 +11,10 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import supports
+from workflow.data.abilities.transform_abilities import supports
+from workflow.data.plugins import suggest_name
+from workflow.data.types import Array, Dimension
 from workflow.errors import INIT_ADVICE, DataError
-from workflow.plugins import suggest_name
 from workflow.streams.files.names import natural_order
 from workflow.streams.layouts.decoding import Decoder, coordinate_decoder
 from workflow.streams.layouts.dimensions import (
@@ -26,7 +27,6 @@ from workflow.streams.layouts.spec import PLACEHOLDER, ArraySpec, SourceLayout
 from workflow.streams.layouts.store import ArrayInfo, HasTexts, Store, whole
 from workflow.streams.layouts.times import in_seconds, reference_date, seconds_after
 from workflow.streams.layouts.view import ArrayView
-from workflow.types import Array, Dimension
 
 GLIMPSE = 32  # cells along each axis
 PATTERNS = {"trajectory": r"[^/]+", "step": r"\d+", "time": r"-?\d+(?:[._]\d+)?(?:[eE][-+]?\d+)?"}

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import DIMENSIONLESS, LENGTH, Array
 from workflow.errors import DataError
 from workflow.streams.layouts.cells import CellBlock, cell_centres, read_cells
 from workflow.streams.layouts.edges import edges_of, neighbours_of
@@ -17,7 +18,6 @@ from workflow.streams.layouts.spec import EDGES
 from workflow.streams.layouts.view import ArrayView
 from workflow.streams.openpmd.schema import AXES, UNIT_LABEL
 from workflow.streams.openpmd.step import Span
-from workflow.types import DIMENSIONLESS, LENGTH, Array
 
 
 @dataclass

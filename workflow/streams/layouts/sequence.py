@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
 
-from workflow.contract.units import same_unit
+from workflow.data.contract.units import same_unit
 from workflow.errors import ConfigError
 from workflow.streams.layouts.decoding import unit_label
 from workflow.streams.layouts.numbering import MAX_LISTED, Numbering, Position, Stamp

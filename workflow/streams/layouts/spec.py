@@ -8,9 +8,9 @@ from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PrivateAttr, model_validator
 
-from workflow.contract import DataContract
+from workflow.data.contract import DataContract
+from workflow.data.types import Dimension
 from workflow.streams.openpmd.schema import AXES, OFF_GRID
-from workflow.types import Dimension
 
 Axis = Literal["x", "y", "z", "component", "time", "trajectory", "point"]
 PLACEHOLDER = re.compile(r"\{(trajectory|step|time)\}")

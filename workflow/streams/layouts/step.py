@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.streams.layouts.fields import Fields
 from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.layouts.outputs import Output
@@ -16,7 +17,6 @@ from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.openpmd.labels import DATE, LABEL, check_parameters, encode_label
 from workflow.streams.openpmd.schema import MESHES, PARTICLES, SNAPSHOT, encoding_attributes
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
 
 ROOT = {
     **{name: v for name, v in encoding_attributes("variable_based").items() if name[0] == "/"},

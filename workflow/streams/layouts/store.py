@@ -11,10 +11,10 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import supports
+from workflow.data.abilities.transform_abilities import supports
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.streams.openpmd.step import Span, StreamWarnings
-from workflow.types import Array
 
 NUMERIC = "biufc"  # kinds of dtype
 NOT_NUMERIC = "not an array of numbers"  # why a store does not offer an array

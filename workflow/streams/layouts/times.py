@@ -13,7 +13,7 @@ from typing import Any
 
 import cftime
 
-from workflow.contract.units import seconds_in
+from workflow.data.contract.units import seconds_in
 from workflow.errors import ConfigError
 from workflow.streams.layouts.decoding import unit_label
 

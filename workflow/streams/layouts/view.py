@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.streams.layouts.decoding import Decoder, unit_label
 from workflow.streams.layouts.spec import ArraySpec
 from workflow.streams.layouts.store import ArrayInfo
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array
 
 
 class ArrayView:

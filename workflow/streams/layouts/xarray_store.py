@@ -7,8 +7,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute
-from workflow.types import Array
 
 Variables = dict[str, tuple[Any, tuple[str, ...]]]  # each with the names of its scales
 

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import zarr
 
+from workflow.data.types import Array
 from workflow.streams.layouts.decoding import PACKING
 from workflow.streams.layouts.npy_store import ONLY_ARRAY
 from workflow.streams.layouts.store import (
@@ -21,7 +22,6 @@ from workflow.streams.layouts.store import (
     uniform_chunks,
     warn_once,
 )
-from workflow.types import Array
 
 DIMENSIONS = "_ARRAY_DIMENSIONS"
 

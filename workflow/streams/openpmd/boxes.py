@@ -14,13 +14,13 @@ from functools import lru_cache
 
 import numpy as np
 
+from workflow.data.types import Box, Domain
 from workflow.errors import DataError
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.meshes import Lattice, Meshes
 from workflow.streams.openpmd.schema import AXES, OFF_GRID, PATCHES, RANK
 from workflow.streams.openpmd.shared_boxes import SharedBoxes
 from workflow.streams.openpmd.step import Span
-from workflow.types import Box, Domain
 
 Part = tuple[int, int]  # first particle, count
 

@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import DIMENSIONLESS, Array, Dimension, Unit
 from workflow.errors import DataError
 from workflow.streams.openpmd.labels import decode_dimensions
 from workflow.streams.openpmd.schema import DIMENSIONS, JSON_SUFFIX, PATCHES, UNIT_LABEL
@@ -24,7 +25,6 @@ from workflow.streams.openpmd.step import (
     path_of,
     read_attribute,
 )
-from workflow.types import DIMENSIONLESS, Array, Dimension, Unit
 
 
 class Contents:

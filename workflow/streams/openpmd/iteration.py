@@ -17,7 +17,8 @@ from typing import TypeVar
 
 import numpy as np
 
-from workflow.arrays.ranges import Draw, Ranges, select_ranges
+from workflow.data.arrays.ranges import Draw, Ranges, select_ranges
+from workflow.data.types import Array, Box, Dimension, Dropped, Frame, Key, Series, Unit
 from workflow.errors import DataError, StreamError
 from workflow.streams.openpmd.boxes import adopt_boxes, find_boxes
 from workflow.streams.openpmd.contents import Contents
@@ -40,7 +41,6 @@ from workflow.streams.openpmd.schema import (
 )
 from workflow.streams.openpmd.series import read_series
 from workflow.streams.openpmd.step import Span, StreamStep, StreamWarnings, read_attribute
-from workflow.types import Array, Box, Dimension, Dropped, Frame, Key, Series, Unit
 
 BOOLEAN = "__is_boolean__"  # prefix with which openPMD-api marks boolean attributes
 BOOKKEEPING = ("__openPMD_", "__billow_")  # attributes that every writer regenerates

@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Dimension, Frame, Member
 from workflow.errors import DataError
-from workflow.types import Dimension, Frame, Member
 
 LABEL = "billowLabel"
 DATE = "billowDate"  # from which the time counts

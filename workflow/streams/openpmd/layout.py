@@ -10,6 +10,7 @@ from operator import add, lt, sub
 
 import numpy as np
 
+from workflow.data.types import Array, Frame, Series
 from workflow.errors import DataError
 from workflow.streams.openpmd.boxes import check_disjoint
 from workflow.streams.openpmd.labels import LABEL, check_same_label, encode_label
@@ -32,7 +33,6 @@ from workflow.streams.openpmd.schema import (
     static_attributes,
 )
 from workflow.streams.openpmd.step import Span
-from workflow.types import Array, Frame, Series
 
 Blocks = tuple[tuple[tuple[int, ...], Array], ...]
 

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.streams.openpmd.step import Span, StreamStep
-from workflow.types import Array
 
 GROUP = 256  # selections per merged read; fewer boxes than this are not worth merging
 SMALL = 4096  # elements that are cheaper to transfer than another request

@@ -19,12 +19,12 @@ from functools import cached_property, lru_cache
 
 import numpy as np
 
-from workflow.contract.off_grid import are_indices
+from workflow.data.contract.off_grid import are_indices
+from workflow.data.types import Array, Box, Dimension, Domain, Grid, Unit
 from workflow.errors import DataError
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.schema import AXES, ID_PROVIDER, OFF_GRID, RANK
 from workflow.streams.openpmd.step import Span, read_attribute
-from workflow.types import Array, Box, Dimension, Domain, Grid, Unit
 
 REFINED = re.compile(r"_lvl[1-9]\d*$")  # suffix of the meshes of finer levels
 WRONG_BEFORE = 2  # major IO version of PIConGPU

@@ -8,12 +8,12 @@ from dataclasses import replace
 
 import numpy as np
 
+from workflow.data.types import Array, Box, Domain, Unit, offsets_are_lengths
 from workflow.errors import DataError
 from workflow.streams.openpmd.boxes import BoxLayout
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged
 from workflow.streams.openpmd.schema import PATCHES
-from workflow.types import Array, Box, Domain, Unit, offsets_are_lengths
 
 MAX_GAP = 2**14  # unwanted particles that are cheaper to transfer than another request
 CHECKED = 8  # particles at each end of a patch that are compared with its box

@@ -18,10 +18,10 @@ from typing import Any, Literal, get_args
 
 import numpy as np
 
-from workflow.contract import off_grid
+from workflow.data.contract import off_grid
+from workflow.data.types import DIMENSIONLESS, Array, Series, Unit
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.labels import decode_dimensions
-from workflow.types import DIMENSIONLESS, Array, Series, Unit
 
 Encoding = Literal["variable_based", "group_based"]
 Attribute = Any  # a string, a list of strings, a number or an array of numbers

@@ -8,12 +8,12 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from workflow.data.types import Array, Box, Grid, Series
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.labels import LABEL
 from workflow.streams.openpmd.meshes import Meshes
 from workflow.streams.openpmd.schema import AXES, JSON_SUFFIX, MESHES, PARTICLES
 from workflow.streams.openpmd.step import as_number, read_attribute
-from workflow.types import Array, Box, Grid, Series
 
 # Attributes that the writer regenerates from a Series. All others are copied unchanged.
 MADE_ANEW = {"time", "dt", "timeUnitSI", "iteration", "snapshot", LABEL}

@@ -6,7 +6,7 @@ import pickle
 from functools import cached_property, lru_cache
 from typing import Any
 
-from workflow.types import Box
+from workflow.data.types import Box
 
 DECODED = 32  # more than the iterations by which readers can be apart
 

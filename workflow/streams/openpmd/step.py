@@ -16,10 +16,10 @@ from typing import Any, Protocol
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import DataError, StreamError
 from workflow.streams.openpmd.schema import GROUPS, JSON_SUFFIX
-from workflow.types import Array
-from workflow.utils.warning_spool import ONCE, sends_warnings
+from workflow.system.warning_spool import ONCE, sends_warnings
 
 log = logging.getLogger(__name__)
 DOOR = "/door"  # this variable marks an empty step that only admits readers

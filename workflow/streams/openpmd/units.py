@@ -7,10 +7,10 @@ import re
 
 import numpy as np
 
-from workflow.contract.particle_names import MOMENTUM_RECORDS
-from workflow.contract.units import parse_unit, two_readings, unit_text
+from workflow.data.contract.particle_names import MOMENTUM_RECORDS
+from workflow.data.contract.units import parse_unit, two_readings, unit_text
+from workflow.data.types import DIMENSIONLESS, MOMENTUM, VELOCITY, Unit
 from workflow.errors import ConfigError
-from workflow.types import DIMENSIONLESS, MOMENTUM, VELOCITY, Unit
 
 PRODUCT_AFTER_SLASH = re.compile(r"/\s*[\w^-]+(\s+|\s*\*\s*)[^\W\d]")  # as in W/m K
 

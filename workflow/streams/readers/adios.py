@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from workflow.data.types import StreamState
 from workflow.errors import (
     ConfigError,
     DataError,
@@ -59,8 +60,7 @@ from workflow.streams.sst.contact import (
 from workflow.streams.sst.presence import ReaderPhase, ReaderStatusFile, WriterState
 from workflow.streams.sst.tuning import keep_freed_memory
 from workflow.streams.status import OVER
-from workflow.types import StreamState
-from workflow.utils.backoff import SEARCH_S
+from workflow.system.backoff import SEARCH_S
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.file_order import FileOrder

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array, StreamState
 from workflow.errors import DataError, StreamTimeout
 from workflow.streams.archive.array import StoredArray
 from workflow.streams.archive.log import LOG, NOTE, LogEntry, LogReader
@@ -24,7 +25,6 @@ from workflow.streams.openpmd.step import (
 )
 from workflow.streams.readers.step_reader import NextStep, StepReader
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
-from workflow.types import Array, StreamState
 
 PAUSE_S = 0.02  # polling interval while waiting for an archive
 

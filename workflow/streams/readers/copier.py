@@ -7,11 +7,11 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from workflow.data.types import StreamState
 from workflow.errors import ConfigError, DataError, IterationSkipped, StreamBroken
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.status import OVER
-from workflow.types import StreamState
 
 if TYPE_CHECKING:
     from workflow.streams.openpmd.iteration import Iteration

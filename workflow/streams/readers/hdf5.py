@@ -14,13 +14,13 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from workflow.data.types import Array
 from workflow.errors import DataError, IterationSkipped
 from workflow.streams.files.queue import FileQueue, is_closed, is_locked
 from workflow.streams.hdf5.client import FileClient
 from workflow.streams.hdf5.contents import ApiContents, Skipped
 from workflow.streams.openpmd.step import Span
 from workflow.streams.readers.step_reader import NextStep, StepReader
-from workflow.types import Array
 
 log = logging.getLogger(__name__)
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from workflow.data.protocols import Arrival
 from workflow.errors import StreamError
-from workflow.plugin_protocols import Arrival
 
 
 def require_released(reader: str, held: Arrival | None) -> None:

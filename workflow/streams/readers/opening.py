@@ -14,7 +14,7 @@ from workflow.streams.files.engines import (
 from workflow.streams.files.foreign import refuse_foreign
 from workflow.streams.files.series import PATTERN, resolve_source
 from workflow.streams.sst.contact import Contact, resolve_stream
-from workflow.utils.commands import billow_command
+from workflow.system.commands import billow_command
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout

@@ -9,14 +9,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from workflow.data.protocols import StreamReader
+from workflow.data.types import Series, StreamState
 from workflow.errors import ConfigError, DataError, IterationSkipped
-from workflow.plugin_protocols import StreamReader
 from workflow.streams.layouts.numbering import MAX_LISTED, ListedOutput
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.series import read_series
 from workflow.streams.readers.opening import READERS, open_reader
 from workflow.streams.readers.step_reader import StepReader
-from workflow.types import Series, StreamState
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout

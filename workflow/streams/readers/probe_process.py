@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.errors import BillowError, DataError
-from workflow.process.helper import HelperLost, HelperProcess
-from workflow.process.service import Service
 from workflow.streams.readers.probe import RecordingInfo, RecordingScan
+from workflow.system.process.helper import HelperLost, HelperProcess
+from workflow.system.process.service import Service
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout

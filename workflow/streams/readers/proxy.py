@@ -15,9 +15,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, TypeVarTuple
 
-from workflow.arrays.ranges import Draw
+from workflow.data.arrays.ranges import Draw
+from workflow.data.types import Box, Dropped, Frame, Member, StreamState
 from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
-from workflow.process.helper import HelperLost, HelperProcess
 from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
@@ -38,8 +38,8 @@ from workflow.streams.sst.contact import (
 from workflow.streams.sst.presence import ReaderStatusFile, WriterState, adios_version
 from workflow.streams.sst.tuning import reader_environment
 from workflow.streams.status import OVER
-from workflow.types import Box, Dropped, Frame, Member, StreamState
-from workflow.utils.processes import python_environment
+from workflow.system.process.helper import HelperLost, HelperProcess
+from workflow.system.processes import python_environment
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout

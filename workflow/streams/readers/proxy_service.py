@@ -7,17 +7,17 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from workflow.arrays.ranges import Draw
+from workflow.data.arrays.ranges import Draw
+from workflow.data.types import Box, Dropped, Frame, Member, StreamState
 from workflow.errors import BillowError
-from workflow.process.channel import SharedMemoryBuffer, SharedMemoryChannel
-from workflow.process.service import Call, Service
 from workflow.streams.openpmd.iteration import Iteration, MainOutput
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import take_warnings
 from workflow.streams.sst.contact import Contact
 from workflow.streams.sst.presence import ReaderStatusFile
 from workflow.streams.sst.tuning import release_freed_memory
-from workflow.types import Box, Dropped, Frame, Member, StreamState
+from workflow.system.process.channel import SharedMemoryBuffer, SharedMemoryChannel
+from workflow.system.process.service import Call, Service
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout

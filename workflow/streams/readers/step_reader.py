@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from workflow.data.types import StreamState
 from workflow.errors import BillowError, DataError, IterationSkipped, StreamBroken
 from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.openpmd.contents import Contents
@@ -20,7 +21,6 @@ from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import StreamStep, StreamWarnings, read_software
 from workflow.streams.readers.held import require_released
 from workflow.streams.status import OVER
-from workflow.types import StreamState
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from workflow.streams.sst.tuning import duplicate_socket, open_sockets
-from workflow.utils.network import is_loopback
+from workflow.system.network import is_loopback
 
 SHARE = "BILLOW_SHARE_STREAMS"  # environment variable: if 1, a stream's files follow the umask
 

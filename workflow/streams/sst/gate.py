@@ -22,7 +22,7 @@ from pathlib import Path
 
 from workflow.streams.sst.access import permissions
 from workflow.streams.sst.contact import Contact, contact_name
-from workflow.utils.processes import is_alive, machine_id, start_time
+from workflow.system.processes import is_alive, machine_id, start_time
 
 SUFFIX = ".gate"
 # The locked bytes. Readers share both until they are admitted, and a writer takes the second alone.

@@ -32,10 +32,16 @@ import psutil
 from workflow.state.file_times import ChangeWatch, written_by_s
 from workflow.streams.sst.access import permissions
 from workflow.streams.sst.routes import connections_to, writer_port
-from workflow.utils.backoff import Backoff
-from workflow.utils.files import replacing
-from workflow.utils.network import established_ports
-from workflow.utils.processes import machine_id, parse_start_time, start_time, stat_path, state_code
+from workflow.system.backoff import Backoff
+from workflow.system.files import replacing
+from workflow.system.network import established_ports
+from workflow.system.processes import (
+    machine_id,
+    parse_start_time,
+    start_time,
+    stat_path,
+    state_code,
+)
 
 FOLDER = ".readers"  # suffix of the stream name
 POLL_S = 0.02  # the first pause of a writer that waits for a reader

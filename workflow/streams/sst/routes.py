@@ -8,7 +8,7 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
-from workflow.utils.network import address_towards, established_ports, local_addresses
+from workflow.system.network import address_towards, established_ports, local_addresses
 
 ADDRESS, PORT = 0x98023901, 0x8DF2C994  # attributes of a contact
 NUMBER = 0xC490E7DE  # the engine's attribute CM_CMANAGER_ID

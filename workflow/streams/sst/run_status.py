@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from workflow.streams.sst.contact import contact_name
-from workflow.utils.files import replacing
-from workflow.utils.processes import is_alive, machine_id
+from workflow.system.files import replacing
+from workflow.system.processes import is_alive, machine_id
 
 SUFFIX = ".run"
 VERSION = 2  # the first had no "runs"

@@ -25,6 +25,7 @@ from typing import Any
 import numpy as np
 import pyvista
 
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.streams.layouts.store import NOT_NUMERIC
 from workflow.streams.openpmd.schema import AXES
@@ -38,7 +39,6 @@ from workflow.streams.vtk.blocks import (
     numeric_arrays,
 )
 from workflow.streams.vtk.files import VtkFile
-from workflow.types import Array
 
 DATA = {"points": "point_data", "cells": "cell_data"}  # by place
 POSITION = "billow position"

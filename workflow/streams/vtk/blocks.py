@@ -13,9 +13,9 @@ from scipy import sparse
 from vtkmodules.vtkCommonDataModel import vtkGenericCell
 from vtkmodules.vtkFiltersGeometry import vtkGeometryFilter
 
+from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.streams.layouts.store import NUMERIC
-from workflow.types import Array
 
 GHOSTS = "vtkGhostType"
 FOREIGN_POINT = 1 | 2  # its flags for a duplicate or hidden point

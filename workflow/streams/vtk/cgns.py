@@ -10,8 +10,8 @@ from typing import Any
 import h5py
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.streams.layouts.store import as_attribute
-from workflow.types import Array
 
 VALUES = " data"  # the dataset of a node
 STRUCTURE = ("GridCoordinates_t", "Elements_t", "BaseIterativeData_t", "ZoneIterativeData_t")

@@ -17,12 +17,12 @@ from vtkmodules.vtkCommonCore import vtkOutputWindow, vtkStringOutputWindow
 from vtkmodules.vtkCommonExecutionModel import vtkStreamingDemandDrivenPipeline
 from vtkmodules.vtkIOLegacy import vtkDataSetReader
 
+from workflow.data.plugins import parse_number
+from workflow.data.types import Array
 from workflow.errors import DataError
-from workflow.plugins import parse_number
 from workflow.streams.files.libraries import openfoam_case
 from workflow.streams.vtk.blocks import GHOSTS, leaves, numeric_arrays
 from workflow.streams.vtk.cgns import CgnsTree
-from workflow.types import Array
 
 TIME_FIELDS = ("TimeValue", "TIME", "Time", "time")
 SURPLUS = "987654321"

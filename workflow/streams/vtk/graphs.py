@@ -12,9 +12,9 @@ from dataclasses import dataclass
 import numpy as np
 from scipy import sparse
 
-from workflow.arrays.digests import digest_of
+from workflow.data.arrays.digests import digest_of
+from workflow.data.types import Array
 from workflow.streams.vtk.blocks import Block
-from workflow.types import Array
 
 GLOBAL_IDS = ("GlobalNodeId", "GlobalNodeIds", "GlobalPointIds", "vtkGlobalPointIds")
 FLAT = 1e-5  # of the thickness of a mesh that has one layer of cells

@@ -15,12 +15,12 @@ from weakref import WeakValueDictionary
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.errors import BillowError, DataError
-from workflow.process.helper import HelperLost, HelperProcess
-from workflow.process.service import Service
 from workflow.streams.layouts.formats import missing_package
 from workflow.streams.layouts.store import ArrayInfo, FileStore
-from workflow.types import Array
+from workflow.system.process.helper import HelperLost, HelperProcess
+from workflow.system.process.service import Service
 
 CALL_S = 600.0
 OF_MESH = ("points/", "cells/", "point_data/", "cell_data/")  # begin the names of a mesh's arrays

@@ -12,11 +12,11 @@ import numpy as np
 import pyvista
 from scipy.spatial import KDTree
 
+from workflow.data.types import Array
 from workflow.errors import StreamError
 from workflow.streams.layouts.cells import CellBlock
 from workflow.streams.layouts.edges import POLYGON, SIDES, VTK_NUMBERS
 from workflow.streams.vtk.arrays import DATA, POSITION
-from workflow.types import Array
 
 HEAD = b'<?xml version="1.0" encoding="utf-8"?>\n<VTKFile type="Collection"><Collection>\n'
 FOOT = b"</Collection></VTKFile>\n"

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array, Frame, Missed, Series
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.adios.engine import bindings, error_message, sst_parameters
 from workflow.streams.adios.identity import ReaderId
@@ -43,7 +44,6 @@ from workflow.streams.sst.contact import contact_name, writer_note_path
 from workflow.streams.sst.presence import ReaderRegistry, WriterStatusFile
 from workflow.streams.sst.tuning import NoDelaySockets, keep_freed_memory
 from workflow.streams.writers.context import WriterContext
-from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)
 OK = bindings.StepStatus.OK

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.data.types import Array, Frame, Missed, Series
 from workflow.errors import ConfigError, DataError, StreamError
 from workflow.streams.archive.array import ChunkCompression, GrowingArray, checked_type
 from workflow.streams.archive.log import (
@@ -28,7 +29,6 @@ from workflow.streams.openpmd.schema import RANK_TABLE, GlobalArray, Layout
 from workflow.streams.openpmd.step import Span
 from workflow.streams.sst.presence import WriterStatusFile
 from workflow.streams.writers.context import WriterContext
-from workflow.types import Array, Frame, Missed, Series
 
 log = logging.getLogger(__name__)
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from workflow.data.types import Unit
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.array_frames import FrameBuilder
 from workflow.streams.openpmd.labels import check_parameters
@@ -20,8 +21,7 @@ from workflow.streams.openpmd.layout import build_layout, without_patches
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.writers.proxy import WriterSetup
 from workflow.streams.writers.simulation import SimulationWriter
-from workflow.types import Unit
-from workflow.utils.processes import reserve_standard_descriptors
+from workflow.system.processes import reserve_standard_descriptors
 
 if TYPE_CHECKING:
     from workflow.streams.writers.adios import AdiosWriter

@@ -14,12 +14,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from workflow.data.types import Array, Frame, Missed, Series
 from workflow.errors import BillowError, StreamBroken
-from workflow.process.channel import SharedMemoryBuffer
-from workflow.process.helper import HelperLost, HelperProcess
-from workflow.process.service import Service
 from workflow.streams.openpmd.schema import Encoding, Layout
-from workflow.types import Array, Frame, Missed, Series
+from workflow.system.process.channel import SharedMemoryBuffer
+from workflow.system.process.helper import HelperLost, HelperProcess
+from workflow.system.process.service import Service
 
 if TYPE_CHECKING:
     from workflow.streams.writers.adios import AdiosWriter

@@ -15,8 +15,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from workflow.data.types import Frame, Missed, Series
 from workflow.errors import StreamBroken, StreamError, StreamTimeout
-from workflow.process.channel import SharedMemoryBuffer
 from workflow.streams.backpressure import BROKE, Backlog, Backpressure, Destination
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import Encoding
@@ -24,7 +24,7 @@ from workflow.streams.sst.presence import ReaderRegistry
 from workflow.streams.writers.context import WriterContext
 from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
 from workflow.streams.writers.spool import Spool
-from workflow.types import Frame, Missed, Series
+from workflow.system.process.channel import SharedMemoryBuffer
 
 log = logging.getLogger(__name__)
 

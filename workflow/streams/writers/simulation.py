@@ -16,7 +16,6 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from workflow.errors import StreamBroken, StreamError
-from workflow.process.stop_listener import StopListener
 from workflow.streams.openpmd.schema import Layout, VariableTypes
 from workflow.streams.sst.contact import writer_note_path
 from workflow.streams.sst.presence import contact_text
@@ -24,8 +23,9 @@ from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import FIRST_RUN, RunNotice, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
-from workflow.utils.processes import started_at_s
-from workflow.utils.warning_spool import UNLISTED
+from workflow.system.process.stop_listener import StopListener
+from workflow.system.processes import started_at_s
+from workflow.system.warning_spool import UNLISTED
 
 log = logging.getLogger(__name__)
 

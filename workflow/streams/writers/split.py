@@ -5,10 +5,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping, Sequence
 
-from workflow.plugin_protocols import StreamWriter
+from workflow.data.protocols import StreamWriter
+from workflow.data.types import Frame, Missed
 from workflow.streams.openpmd.schema import OFF_GRID
 from workflow.streams.writers.context import WriterContext
-from workflow.types import Frame, Missed
 
 
 def is_radiation(component: str) -> bool:

@@ -13,12 +13,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from workflow.data.protocols import StreamReader
+from workflow.data.types import Frame, Series
 from workflow.errors import DataError, StreamError
-from workflow.plugin_protocols import StreamReader
 from workflow.streams.backpressure import IN_AN_ARCHIVE
 from workflow.streams.readers.archive import ArchiveReader
 from workflow.streams.writers.archive import ArchiveWriter
-from workflow.types import Frame, Series
 
 PARAMETERS = {"compression": "none"}  # it is read once, and soon
 

@@ -16,9 +16,9 @@ from typing import Any
 from workflow.errors import DeviceFailed, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
+from workflow.system.tracebacks import describe_error
 from workflow.training.membership.learner_member import LearnerMember
 from workflow.training.membership.learner_registry import LearnerRegistry
-from workflow.utils.tracebacks import describe_error
 
 MAX_FAILURES = 3  # so many further learners may fail before an error counts as the data's
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
-from workflow.arrays.digests import digest_of_weights
+from workflow.data.arrays.digests import digest_of_weights
 from workflow.errors import QuorumError
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle

@@ -27,7 +27,7 @@ from workflow.averaging.blocks import (
 )
 from workflow.averaging.step_table import unusual_steps
 from workflow.config.loader import Config
-from workflow.plugin_protocols import Rule
+from workflow.data.protocols import Rule
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorHandle, RefList, SharedArgument, actor_index
 from workflow.training.group import RankGroup, Replies, Request

@@ -11,7 +11,7 @@ from dataclasses import replace
 from typing import Any
 
 from workflow.averaging.blocks import Contribution
-from workflow.plugin_protocols import Rule
+from workflow.data.protocols import Rule
 from workflow.state.step_log import StepLog
 from workflow.training.replay.batch_scheduler import PreparedStep
 from workflow.training.voting import VoteCoordinator, VoteResult, micro_batch_name

@@ -20,17 +20,19 @@ from functools import partial
 from itertools import chain, islice, takewhile
 from typing import Any
 
-from workflow.arrays import stored
+from workflow.data.arrays import stored
+from workflow.data.protocols import BatchLoss, Normaliser
+from workflow.data.recipes import BatchRecipe
+from workflow.data.types import Array, Batch, Key, Member
 from workflow.errors import BillowError, PayloadLost
 from workflow.ingest.holding_out import HeldOutLists
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.sample_table import boxes_in, moments_by_box
 from workflow.ingest.scheduling.iteration import InFlightIteration
-from workflow.plugin_protocols import BatchLoss, Normaliser
-from workflow.process.recipes import BatchRecipe
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ItemFetcher, actor_index
 from workflow.state.box_sets import BoxSet
+from workflow.system.prefixes import with_prefixes
 from workflow.training.replay.pacing import Pacing
 from workflow.training.replay.replay_shards import ShardSupervisor
 from workflow.training.replay.shard_requests import ShardRequests
@@ -39,8 +41,6 @@ from workflow.training.replay.shard_work import Draw, Insertion, SampleUse
 from workflow.training.replay.shard_work import PreparedStep as PreparedStep
 from workflow.training.replay.snapshot import MAX_INSERTED, ReplaySnapshot
 from workflow.training.replay.statistics import BatchStatistics
-from workflow.types import Array, Batch, Key, Member
-from workflow.utils.prefixes import with_prefixes
 
 log = logging.getLogger(__name__)
 

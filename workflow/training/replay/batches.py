@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from workflow.arrays.stored import any_stored
-from workflow.process.recipes import BatchRecipe, arrays_of
-from workflow.types import Batch
+from workflow.data.arrays.stored import any_stored
+from workflow.data.recipes import BatchRecipe, arrays_of
+from workflow.data.types import Batch
 
 COPIED_BYTES = 2**12  # a smaller array is not worth a buffer of its own
 

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from workflow.data.types import Array
 from workflow.errors import BillowError, NodeLost, PayloadLost
 from workflow.runtime.dispatcher import UNLIMITED, DriverContext, on_actor_lost
 from workflow.runtime.executor import ActorFuture, ActorHandle
-from workflow.types import Array
 
 MAX_LOG = 2000  # insertions and batches between two snapshots
 OFTEN = 8  # snapshots while a shard of references receives as many samples as it holds

@@ -9,12 +9,12 @@ from functools import partial
 from itertools import chain, cycle
 from typing import Any
 
-from workflow.arrays import stored
-from workflow.arrays.stored import LOST
+from workflow.data.arrays import stored
+from workflow.data.arrays.stored import LOST
+from workflow.data.protocols import BatchLoss
 from workflow.errors import BillowError, PayloadLost
 from workflow.ingest import detached
 from workflow.ingest.partition import ShardGroups
-from workflow.plugin_protocols import BatchLoss
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import SharedArgument, object_exists
 from workflow.training.replay.replay_shards import ShardCall, ShardSupervisor

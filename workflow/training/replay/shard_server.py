@@ -12,18 +12,18 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
-from workflow.abilities.transform_abilities import supports
-from workflow.arrays.stored import Source
+from workflow.data.abilities.transform_abilities import supports
+from workflow.data.arrays.stored import Source
+from workflow.data.protocols import BatchLoss
+from workflow.data.types import Array, Key, Sample
 from workflow.errors import PayloadLost
 from workflow.ingest.descriptors import Descriptors
 from workflow.ingest.detached import attached
-from workflow.plugin_protocols import BatchLoss
 from workflow.state.box_sets import BoxSet
 from workflow.streams.sst.tuning import keep_freed_memory
+from workflow.system.prefixes import with_prefixes
+from workflow.system.processes import run_in_background
 from workflow.training.replay.batches import Batches
-from workflow.types import Array, Key, Sample
-from workflow.utils.prefixes import with_prefixes
-from workflow.utils.processes import run_in_background
 
 
 class DrawsEvenly(Protocol):

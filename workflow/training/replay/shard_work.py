@@ -8,12 +8,12 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Any
 
+from workflow.data.protocols import BatchLoss
+from workflow.data.types import Array
 from workflow.ingest.descriptors import Descriptors
-from workflow.plugin_protocols import BatchLoss
 from workflow.runtime.executor import RefItem, RefItems
 from workflow.state.box_sets import BoxSet
 from workflow.training.replay.shard_server import BatchManifest, DrawOrder, InsertOrder, StepDraw
-from workflow.types import Array
 
 
 class Manifests(MutableMapping[int, BatchManifest]):

@@ -11,8 +11,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from workflow.data.types import Array
 from workflow.ingest.scheduling.iteration import InFlightIteration
-from workflow.types import Array
 
 MAX_INSERTED = 256  # after a snapshot; fewer than the iterations that `InFlight` remembers
 

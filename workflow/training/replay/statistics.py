@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from workflow.abilities.transform_abilities import KeepsSteady, supports
+from workflow.data.abilities.transform_abilities import KeepsSteady, supports
+from workflow.data.protocols import Normaliser
+from workflow.data.types import Array
 from workflow.ingest.moments import Moments, SampleMoments, merge_all
-from workflow.plugin_protocols import Normaliser
+from workflow.system.prefixes import under, with_prefixes
 from workflow.training.replay.shard_work import PreparedStep
-from workflow.types import Array
-from workflow.utils.prefixes import under, with_prefixes
 
 RUNNING, TRAINED = "running", "trained"  # prefixes in the state, besides the numbers of steps
 

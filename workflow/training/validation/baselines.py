@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.model_abilities import (
+from workflow.data.abilities.model_abilities import (
     Draws,
     ModelAttributes,
     PredictingLearner,
@@ -24,9 +24,11 @@ from workflow.abilities.model_abilities import (
     supports,
     takes_context,
 )
-from workflow.abilities.transform_abilities import Reflects
-from workflow.plugin_protocols import Imagines
-from workflow.plugins import parameters_of
+from workflow.data.abilities.transform_abilities import Reflects
+from workflow.data.plugins import parameters_of
+from workflow.data.protocols import Imagines
+from workflow.data.types import Sample
+from workflow.data.windows.steps import TARGET, step_shapes
 from workflow.scoring import member_scores
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.phases import TimeSpans
@@ -41,8 +43,6 @@ from workflow.training.validation.field_comparison import Regression
 from workflow.training.validation.held_out import HeldOutWindows
 from workflow.training.validation.neighbours import ReplaySearch, Search
 from workflow.training.validation.scoring import Normalisation
-from workflow.types import Sample
-from workflow.windows.steps import TARGET, step_shapes
 
 EVENT = "validation/baselines"
 MIN_SAMPLES = 3  # in one comparison

@@ -12,17 +12,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from workflow import plugins
 from workflow.config.loader import Config
+from workflow.data import plugins
+from workflow.data.protocols import Normaliser
+from workflow.data.types import Array
 from workflow.errors import ConfigError
-from workflow.plugin_protocols import Normaliser
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.scoring.callbacks import METHOD, CallbackRequest, CallbackResults
 from workflow.state.images import write_image
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.validation.held_out import HeldOutWindows
-from workflow.types import Array
 
 log = logging.getLogger(__name__)
 

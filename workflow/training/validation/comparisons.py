@@ -9,15 +9,15 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from workflow.abilities.context_arrays import without_context
-from workflow.abilities.transform_abilities import Reflects
-from workflow.process.recipes import Deferred
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.transform_abilities import Reflects
+from workflow.data.recipes import Deferred
+from workflow.data.types import Array
+from workflow.data.windows.steps import single_step
 from workflow.scoring import scores
 from workflow.scoring.scores import better_baselines, quantiles, split_cloud
 from workflow.training.validation.neighbours import NeighbourSearch, TrialSearch
 from workflow.training.validation.scoring import Arrays, Normalisation
-from workflow.types import Array
-from workflow.windows.steps import single_step
 
 DRAWS = 4  # of a stochastic model, per sample
 

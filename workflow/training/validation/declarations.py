@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from workflow.data.types import Array
 from workflow.ingest.assumption_check import CONSERVED, PERIODIC, REPEATED, override
 from workflow.scoring.domain import (
     CellSizes,
@@ -16,7 +17,6 @@ from workflow.scoring.domain import (
     find_repeats,
     without_repeats,
 )
-from workflow.types import Array
 
 MIN_EDGE_CELLS = 4  # in all samples; with fewer, a shock at the edge would look like a wall
 

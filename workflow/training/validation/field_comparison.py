@@ -12,9 +12,12 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities import ragged
-from workflow.abilities.patches import RIM, describe_patches, with_only_rim, without_rim
-from workflow.arrays.stored import fetched
+from workflow.data.abilities import ragged
+from workflow.data.abilities.patches import RIM, describe_patches, with_only_rim, without_rim
+from workflow.data.arrays.stored import fetched
+from workflow.data.types import Array, Box
+from workflow.data.windows.rollout import latest_frame, masked_like
+from workflow.data.windows.steps import INPUT, POSITIONS, single_step
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.estimates import estimates_of, is_no_estimate
 from workflow.scoring.field_scores import (
@@ -29,9 +32,6 @@ from workflow.scoring.phases import PHASES, Phase
 from workflow.training.validation.comparisons import DRAWS, BaselineScores, Comparison, scores_of
 from workflow.training.validation.nearest_design import DesignSearch
 from workflow.training.validation.scoring import Arrays
-from workflow.types import Array, Box
-from workflow.windows.rollout import latest_frame, masked_like
-from workflow.windows.steps import INPUT, POSITIONS, single_step
 
 log = logging.getLogger(__name__)
 

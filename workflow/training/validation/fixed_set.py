@@ -12,10 +12,13 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.context_arrays import without_context
-from workflow.arrays import stored
 from workflow.config.loader import Config
-from workflow.contract import DataContract, differences
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.arrays import stored
+from workflow.data.contract import DataContract, differences
+from workflow.data.protocols import Transform
+from workflow.data.types import Dropped, Frame, Member, Sample
+from workflow.data.windows import Instant, ModelStep
 from workflow.errors import BillowError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.contracts import ContractCheck, takes_other_parameters
@@ -23,12 +26,9 @@ from workflow.ingest.local.offline import each_frame, find_recordings
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.trained_chain import sample_spacing
 from workflow.ingest.local.unseen_data import Data, is_config, load_source, read_simulations
-from workflow.plugin_protocols import Transform
 from workflow.runtime.executor import Executor
 from workflow.scoring.phases import TimeSpans
 from workflow.training.validation.whole_outputs import WholeOutputs
-from workflow.types import Dropped, Frame, Member, Sample
-from workflow.windows import Instant, ModelStep
 
 log = logging.getLogger(__name__)
 

@@ -26,22 +26,22 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.ragged import SHAPES, join, split
-from workflow.arrays import stored
+from workflow.data.abilities.ragged import SHAPES, join, split
+from workflow.data.arrays import stored
+from workflow.data.protocols import Normaliser
+from workflow.data.recipes import RawSamples
+from workflow.data.types import Array, Box, Domain, Member, Sample
 from workflow.errors import CheckpointError, PayloadLost
 from workflow.ingest.descriptors import Regime
 from workflow.ingest.detached import fetch_list
 from workflow.ingest.holding_out import HeldOutLists
-from workflow.plugin_protocols import Normaliser
-from workflow.process.recipes import RawSamples
 from workflow.runtime.executor import Executor
 from workflow.scoring.score_units import Scoring
 from workflow.scoring.scores import EVALUATION_SAMPLES
+from workflow.system.prefixes import under
 from workflow.training.validation.score_scale import ScoreScale
 from workflow.training.validation.scoring import PART, LossRequest, stack
 from workflow.training.validation.whole_outputs import WholeOutputs
-from workflow.types import Array, Box, Domain, Member, Sample
-from workflow.utils.prefixes import under
 
 log = logging.getLogger(__name__)
 

@@ -7,13 +7,13 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import without_context
-from workflow.arrays import stored
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.arrays import stored
+from workflow.data.types import Array
+from workflow.data.windows.steps import EDGES, POSITIONS
 from workflow.scoring.field_scores import vrmse
 from workflow.training.validation.scoring import Arrays, Normalisation
-from workflow.types import Array
-from workflow.windows.steps import EDGES, POSITIONS
 
 NAME = "nearest design"
 NODES = 4  # of that design, from which the value at a new node is interpolated

@@ -13,13 +13,13 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from workflow.abilities.transform_abilities import Reflects
+from workflow.data.abilities.transform_abilities import Reflects
+from workflow.data.types import Array
 from workflow.runtime.dispatcher import UNLIMITED, Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.scoring import lookup
 from workflow.scoring.scores import quantiles
 from workflow.training.validation.scoring import Arrays, Normalisation
-from workflow.types import Array
 
 NAME = "nearest spectrum"
 MAX_SHARDS = 16  # that are searched

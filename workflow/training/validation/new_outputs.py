@@ -16,14 +16,14 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from workflow.data.recipes import Deferred
+from workflow.data.types import Array, Sample
 from workflow.errors import PayloadLost
 from workflow.ingest.detached import fetch_list
 from workflow.ingest.scheduling.iteration import InFlightIteration
-from workflow.process.recipes import Deferred
 from workflow.runtime.executor import Executor
 from workflow.state.journal import Journal
 from workflow.training.validation.comparisons import BaselineScores, Comparison, scores_of
-from workflow.types import Array, Sample
 
 EVENT = "validation/new_outputs"
 STATE = "new_outputs"  # in the validator's state

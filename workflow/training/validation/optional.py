@@ -7,10 +7,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from workflow.data.recipes import Deferred
 from workflow.errors import NodeLost
-from workflow.process.recipes import Deferred
-from workflow.utils.device_errors import is_device_error
-from workflow.utils.tracebacks import describe_error
+from workflow.system.device_errors import is_device_error
+from workflow.system.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.model_abilities import (
+from workflow.data.abilities.model_abilities import (
     Draws,
     ModelAttributes,
     NamesChannels,
@@ -18,23 +18,23 @@ from workflow.abilities.model_abilities import (
     Predicts,
     supports,
 )
-from workflow.abilities.patches import RIM, without_rim
-from workflow.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.data.abilities.patches import RIM, without_rim
+from workflow.data.contract.cloud_columns import MOMENTA, CloudColumns
+from workflow.data.protocols import Imagines
+from workflow.data.recipes import Deferred
+from workflow.data.types import Array, Sample
+from workflow.data.windows.steps import single_step
 from workflow.errors import DataError
 from workflow.monitor.previews import inversion_preview, rollout_film
 from workflow.monitor.previews.field_previews import EVENT, field_previews
 from workflow.monitor.previews.inversion_preview import SpectrumUnits
 from workflow.monitor.previews.vortex_map import vortex_map
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
-from workflow.plugin_protocols import Imagines
-from workflow.process.recipes import Deferred
 from workflow.scoring.member_scores import Origin
 from workflow.scoring.scores import EVALUATION_SAMPLES, vortex_score
 from workflow.state.journal import Journal
 from workflow.training.validation.held_out import HeldOutWindows, rotate
 from workflow.training.validation.scoring import Arrays, Normalisation
-from workflow.types import Array, Sample
-from workflow.windows.steps import single_step
 
 log = logging.getLogger(__name__)
 

@@ -13,17 +13,17 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.network_traits import NetworkTraits
-from workflow.abilities.patches import RIM
-from workflow.arrays import locality
-from workflow.arrays.locality import Locality
+from workflow.data.abilities.network_traits import NetworkTraits
+from workflow.data.abilities.patches import RIM
+from workflow.data.arrays import locality
+from workflow.data.arrays.locality import Locality
+from workflow.data.types import Array
+from workflow.data.windows.rollout import Rollout
+from workflow.data.windows.steps import INPUT, TARGET
+from workflow.data.windows.trajectories import PlacedStep
 from workflow.scoring.domain import axis_name
 from workflow.scoring.rollouts import PredictMany, prediction_work
 from workflow.training.validation.whole_outputs import LONG
-from workflow.types import Array
-from workflow.windows.rollout import Rollout
-from workflow.windows.steps import INPUT, TARGET
-from workflow.windows.trajectories import PlacedStep
 
 Arrays = Mapping[str, Array]
 SIDES = {1: 2**14, 2: 256, 3: 32}  # of a region, by the number of axes

@@ -8,8 +8,11 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from workflow.abilities.model_abilities import ModelAttributes
-from workflow.abilities.network_traits import NetworkTraits
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.abilities.network_traits import NetworkTraits
+from workflow.data.types import Array, Sample
+from workflow.data.windows.steps import INPUT, POSITIONS
+from workflow.data.windows.trajectories import Spacing, place_of
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import COMPARED
@@ -19,9 +22,6 @@ from workflow.training.validation.declarations import Declarations
 from workflow.training.validation.held_out import spread
 from workflow.training.validation.previews import FieldPreview
 from workflow.training.validation.rollouts import RolloutRequest, RolloutResult
-from workflow.types import Array, Sample
-from workflow.windows.steps import INPUT, POSITIONS
-from workflow.windows.trajectories import Spacing, place_of
 
 log = logging.getLogger(__name__)
 

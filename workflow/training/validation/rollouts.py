@@ -10,13 +10,17 @@ from typing import Any
 
 import numpy as np
 
-from workflow.abilities.context_arrays import without_context
-from workflow.abilities.network_traits import NetworkTraits
-from workflow.arrays.stored import fetched
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.network_traits import NetworkTraits
+from workflow.data.arrays.stored import fetched
+from workflow.data.recipes import Deferred
+from workflow.data.types import Array, Sample
+from workflow.data.windows.rollout import latest_frame
+from workflow.data.windows.steps import INPUT, TARGET, count_steps, single_step
+from workflow.data.windows.trajectories import FURTHEST, PlacedStep, Spacing, place_steps
 from workflow.errors import PayloadLost
 from workflow.monitor.previews.field_previews import channel_titles
 from workflow.monitor.previews.rollout_film import RolloutFilm
-from workflow.process.recipes import Deferred
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.domain import Change
 from workflow.scoring.member_scores import Origin
@@ -30,16 +34,12 @@ from workflow.scoring.rollouts import (
     further_starts,
 )
 from workflow.scoring.score_units import scoring_of
+from workflow.system.tracebacks import describe_error
 from workflow.training.validation.declarations import Declarations
 from workflow.training.validation.previews import FieldPreview, Pictures
 from workflow.training.validation.regions import RegionRollout, affordable_extent, length_of
 from workflow.training.validation.scoring import Arrays, Normalisation
 from workflow.training.validation.whole_outputs import LONG
-from workflow.types import Array, Sample
-from workflow.utils.tracebacks import describe_error
-from workflow.windows.rollout import latest_frame
-from workflow.windows.steps import INPUT, TARGET, count_steps, single_step
-from workflow.windows.trajectories import FURTHEST, PlacedStep, Spacing, place_steps
 
 SHOWN_STEPS = 30  # a picture shows the first sample from there on, or else the last one
 FOLLOWING = 2 / 3  # of the work, for the comparison with the data

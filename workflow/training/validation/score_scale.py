@@ -16,17 +16,22 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import is_affine, without_context
-from workflow.abilities.model_abilities import ModelAttributes
-from workflow.abilities.transform_abilities import HasScale, MeasuresScores, SharesScale, supports
-from workflow.arrays import stored
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import is_affine, without_context
+from workflow.data.abilities.model_abilities import ModelAttributes
+from workflow.data.abilities.transform_abilities import (
+    HasScale,
+    MeasuresScores,
+    SharesScale,
+    supports,
+)
+from workflow.data.arrays import stored
+from workflow.data.protocols import Normaliser
+from workflow.data.recipes import by_channel
+from workflow.data.types import Array, Sample
+from workflow.data.windows.steps import TARGET, count_steps, step_shapes
 from workflow.errors import PayloadLost
-from workflow.plugin_protocols import Normaliser
-from workflow.process.recipes import by_channel
 from workflow.scoring.score_units import Conversion, Units
-from workflow.types import Array, Sample
-from workflow.windows.steps import TARGET, count_steps, step_shapes
 
 Moments = Mapping[str, Array]
 UNIFORM = 1e-12  # a smaller share of a field's variance within its samples is rounding

@@ -14,15 +14,15 @@ from dataclasses import dataclass, field, replace
 from itertools import islice, pairwise
 from typing import Any
 
-from workflow.abilities import ragged
-from workflow.abilities.context_arrays import with_parameters
-from workflow.arrays import stored
-from workflow.plugin_protocols import Normaliser
-from workflow.process.recipes import Deferred, LazyWindows, RawSamples
+from workflow.data.abilities import ragged
+from workflow.data.abilities.context_arrays import with_parameters
+from workflow.data.arrays import stored
+from workflow.data.protocols import Normaliser
+from workflow.data.recipes import Deferred, LazyWindows, RawSamples
+from workflow.data.types import Array
+from workflow.data.windows.steps import single_step
 from workflow.scoring.score_units import Scoring, ValidationArrays
 from workflow.scoring.scores import EVALUATION_SAMPLES
-from workflow.types import Array
-from workflow.windows.steps import single_step
 
 Arrays = Mapping[str, Array]
 Terms = dict[str, float]  # loss terms by name, including "total"

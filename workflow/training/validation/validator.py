@@ -17,19 +17,21 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from workflow.abilities.model_abilities import (
+from workflow.config.schema import ValidationConfig
+from workflow.data.abilities.model_abilities import (
     DividesWindows,
     ModelAttributes,
     PredictingLearner,
     supports,
 )
-from workflow.abilities.ragged import collates
-from workflow.abilities.transform_abilities import HasScale
-from workflow.config.schema import ValidationConfig
+from workflow.data.abilities.ragged import collates
+from workflow.data.abilities.transform_abilities import HasScale
+from workflow.data.protocols import Normaliser
+from workflow.data.recipes import Deferred
+from workflow.data.types import Array, Sample
+from workflow.data.windows.steps import TARGET
 from workflow.errors import PayloadLost
 from workflow.ingest.scheduling.iteration import InFlightIteration
-from workflow.plugin_protocols import Normaliser
-from workflow.process.recipes import Deferred
 from workflow.runtime.executor import (
     RESULT_TIMEOUT_S,
     ActorFuture,
@@ -41,6 +43,7 @@ from workflow.scoring.fingerprints import OF_ARRAYS, TRAINED, TrainedFrames, ove
 from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
+from workflow.system.prefixes import under
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.validation import work_budget
 from workflow.training.validation.baselines import BaselineMonitor
@@ -63,9 +66,6 @@ from workflow.training.validation.scoring import (
     WindowLosses,
 )
 from workflow.training.validation.whole_outputs import WholeOutputs
-from workflow.types import Array, Sample
-from workflow.utils.prefixes import under
-from workflow.windows.steps import TARGET
 
 EVALUATE = "evaluate_windows"  # the learner method that takes a `LossRequest`
 # Ray sends an argument up to this size with its call. Storing it would double the driver's work.

@@ -8,11 +8,11 @@ from itertools import pairwise
 
 import numpy as np
 
-from workflow.abilities.context_arrays import without_context
-from workflow.arrays import stored
-from workflow.types import Sample
-from workflow.windows.steps import single_step
-from workflow.windows.trajectories import Spacing, outputs_between, place_of
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.arrays import stored
+from workflow.data.types import Sample
+from workflow.data.windows.steps import single_step
+from workflow.data.windows.trajectories import Spacing, outputs_between, place_of
 
 LONG = 30  # model steps that they should span
 LONGEST_GAP = 64  # model steps; a rollout would seldom have the time to cross a longer one

@@ -10,9 +10,9 @@ import math
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from workflow.data.types import Sample
+from workflow.data.windows.steps import INPUT, count_steps
 from workflow.scoring.rollouts import prediction_work
-from workflow.types import Sample
-from workflow.windows.steps import INPUT, count_steps
 
 PASSES = 3  # the work of a gradient, over that of a prediction
 USUAL_PARAMETERS = 20_000  # of the network of `init`, for which a core does 2**20 in about a second

@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from workflow.data.types import Array
 from workflow.runtime.dispatcher import DriverContext
 from workflow.training.voting.step_vote import Pair, StepVote
-from workflow.types import Array
 from workflow.votes.ballots import BallotFault
 from workflow.votes.poll import Poll, PollStatus, majority
 from workflow.votes.rounds import Task

@@ -7,14 +7,14 @@ import pytest
 import torch
 from torch import nn
 
-from learners.deploy.encodings import Encoding, contract, modes, train_size, tt_svd
 from learners.deploy.reconstruction import partition, teacher_forcing, within_memory
 from learners.inference import loading
+from learners.inference.encodings import Encoding, contract, modes, train_size, tt_svd
 from learners.state.snapshots import copy_weights
 from tests.support.deploy_kit import Case, relative, supervised
-from workflow.arrays.digests import digest_of
+from workflow.commands.evaluation.export import ExportOptions
+from workflow.data.arrays.digests import digest_of
 from workflow.errors import ConfigError
-from workflow.evaluation.export import ExportOptions
 
 
 def matrix(*shape):

@@ -5,9 +5,9 @@ import onnx
 import pytest
 import torch
 
-from learners.deploy.onnx_file import open_session
 from learners.inference import loading
 from learners.inference.normalisation import Scaling
+from learners.inference.onnx_file import open_session
 from tests.support.deploy_kit import Case, relative, supervised
 from workflow.errors import CheckpointError, ConfigError, DataError
 

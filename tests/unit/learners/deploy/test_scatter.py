@@ -4,8 +4,8 @@ import numpy as np
 import onnx
 import pytest
 
-from learners.deploy.onnx_file import open_session
-from learners.deploy.onnx_scatter import remove_races
+from learners.inference.onnx_file import open_session
+from learners.inference.onnx_scatter import remove_races
 
 MODEL = """
 <ir_version: 10, opset_import: ["" : 20]>

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from tests.support.deploy_kit import Case, relative, supervised
+from workflow.commands.evaluation.export import ExportOptions, export_contents
 from workflow.errors import ConfigError
-from workflow.evaluation.export import ExportOptions, export_contents
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 CHANNELS = {"use": "transforms.channel_normaliser:ChannelNormaliser"}

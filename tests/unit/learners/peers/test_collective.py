@@ -21,7 +21,7 @@ from learners.reducers.rules import Mean
 from learners.state.layout import FlatLayout
 from workflow.averaging.blocks import Block, Checks, Contribution, GradientShape, StepReport
 from workflow.averaging.schemes import GLOO_COLLECTIVE, GroupSpec
-from workflow.types import Batch
+from workflow.data.types import Batch
 
 
 class Shuffled(nn.Module):

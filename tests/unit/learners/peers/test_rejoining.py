@@ -10,8 +10,8 @@ from torch.optim import lr_scheduler
 
 from learners.learner import TorchLearner
 from learners.torch_optim import Scheduled, TorchOptimizer
-from workflow.plugins import Call
-from workflow.types import Batch
+from workflow.data.plugins import Call
+from workflow.data.types import Batch
 
 SCHEDULERS = "torch.optim.lr_scheduler:"
 SGD = {"use": "torch.optim:SGD", "lr": 0.1, "momentum": 0.5}

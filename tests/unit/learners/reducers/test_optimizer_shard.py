@@ -7,7 +7,7 @@ import torch
 from learners.optimizers import SGD, Adam
 from learners.reducers.optimizer_shard import merge_shards, shard_state, step_shard
 from learners.state.snapshots import OptimizerState, copy_weights, set_gradient
-from workflow.types import Update
+from workflow.data.types import Update
 
 
 class Network(torch.nn.Module):

@@ -18,8 +18,8 @@ from learners.reducers.nearest import MultiKrum
 from learners.reducers.reducer import Reducer
 from learners.reducers.rules import MeanAroundMedian
 from learners.reducers.suspicion import Suspicion, find_suspects
+from workflow.data.types import Batch, Gradient
 from workflow.errors import CheckpointError, ConfigError
-from workflow.types import Batch, Gradient
 
 D = 51_234
 NAMES = ("a", "b", "c")

@@ -14,12 +14,12 @@ import numpy as np
 import xarray
 from cfgrib.xarray_store import raw_open_datasets
 
+from workflow.data.types import Array
 from workflow.errors import ConfigError
 from workflow.migrations.grib_names import datasets_by_prefix
 from workflow.streams.layouts.grib.quantities import UNDEFINED, quantities
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.xarray_store import Variables, XarrayStore, variables_of
-from workflow.types import Array
 
 START, STEP, VALID = "time", "step", "valid_time"  # in seconds, hours and seconds
 SPECTRAL = "holds spherical harmonics. Transform them to a grid, such as with `cdo sp2gp`"

@@ -1,0 +1,101 @@
+"""`billow init`, `billow inspect` and `billow schema`."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from pathlib import Path
+
+from workflow.commands.cli.command_groups import AddCommand
+from workflow.commands.cli.exit_codes import DONE
+from workflow.config import template
+from workflow.config.examples import example_names, example_text
+from workflow.errors import ConfigError, sanitise_text
+
+
+def add_commands(add: AddCommand) -> None:
+    """Add this module's commands to the parser."""
+    init = add("init", _init, "example: billow init > my.yaml")
+    origin = init.add_mutually_exclusive_group()
+    origin.add_argument(
+        "--from",
+        dest="sources",
+        action="append",
+        type=Path,
+        metavar="SOURCE",
+        help="write a config for this simulation output, or a parameter study for the generator "
+        "module:function; give two outputs for particles and radiation",
+    )
+    origin.add_argument("--example", metavar="NAME", help=f"one of {', '.join(example_names())}")
+    init.add_argument(
+        "--species", metavar="NAME", help="with --from (default: the radiating or most numerous)"
+    )
+    listing = add(
+        "inspect",
+        _inspect,
+        "example: billow inspect diags/openpmd_%T.bp5",
+    )
+    listing.add_argument("source", type=Path, metavar="SOURCE", help="a file, pattern or folder")
+    for command in (init, listing):
+        command.add_argument(
+            "--axes",
+            type=lambda text: text.replace(",", " ").split(),
+            metavar="AXES",
+            help="the axes of the largest array of a SOURCE that is not openPMD, as in time,y,x; "
+            "for VTK files, whether each is a time or a trajectory (a design of its own)",
+        )
+    add("schema", _schema, "")
+
+
+def _init(options: argparse.Namespace) -> int:
+    if options.sources:
+        text = _suggest(options.sources, options.axes, options.species)
+    elif options.species or options.axes:
+        raise ConfigError(f"--{'species' if options.species else 'axes'} needs --from SOURCE.")
+    else:
+        text = example_text(options.example) if options.example else template.TEMPLATE
+    print(text, end="")
+    return DONE
+
+
+def _suggest(paths: list[Path], axes: list[str] | None, species: str | None) -> str:
+    from workflow.commands.suggestion.generator_study import names_function, sampled
+    from workflow.commands.suggestion.inventory import take_inventory
+    from workflow.commands.suggestion.suggest import TRIED, suggest_config
+    from workflow.commands.suggestion.suggest_inversion import suggest_inversion_config
+
+    if len(paths) > 2:
+        raise ConfigError(
+            f"--from was given {len(paths)} times. Give one source, or particles and radiation."
+        )
+    if len(paths) == 2:
+        first, second = (take_inventory(path, axes) for path in paths)
+        return suggest_inversion_config(first, second, species)
+    if not names_function(paths[0]):
+        text = suggest_config(take_inventory(paths[0], axes), species)
+    elif axes:
+        raise ConfigError("The fields of a generator are (x,), (y, x) or (z, y, x). Remove --axes.")
+    else:
+        with sampled(str(paths[0])) as source:
+            text = suggest_config(source, species)
+    for line in text.splitlines():
+        if line.startswith(TRIED) and not sys.stdout.isatty():  # else the user sees the comment
+            print(line.removeprefix(TRIED), file=sys.stderr)
+    return text
+
+
+def _inspect(options: argparse.Namespace) -> int:
+    from workflow.commands.cli.inventory import inventory_lines
+    from workflow.commands.suggestion.inventory import take_inventory
+
+    for line in inventory_lines(take_inventory(options.source, options.axes)):
+        print(sanitise_text(line))
+    return DONE
+
+
+def _schema(options: argparse.Namespace) -> int:
+    from workflow.config.loader import Config
+
+    print(json.dumps(Config.model_json_schema(), indent=2))
+    return DONE

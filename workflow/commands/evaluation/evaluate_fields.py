@@ -1,0 +1,367 @@
+"""`billow evaluate` for field surrogates: on a series, or on the run's validation samples."""
+
+from __future__ import annotations
+
+import itertools
+import json
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from transforms.fields import autoregressive_stage
+from workflow.commands.evaluation.checkpoint_samples import stored_held_out_samples, whole_outputs
+from workflow.commands.evaluation.trained import TrainedRun
+from workflow.config.loader import Config
+from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.model_abilities import (
+    HasRecords,
+    ModelAttributes,
+    NamesChannels,
+    Predicts,
+    supports,
+)
+from workflow.data.abilities.network_traits import traits_of
+from workflow.data.abilities.patches import RIM, describe_patches, without_rim
+from workflow.data.arrays.stored import fetched
+from workflow.data.contract import DataContract
+from workflow.data.contract.extremes import by_channel
+from workflow.data.protocols import Transform
+from workflow.data.types import Sample
+from workflow.data.windows.steps import POSITIONS
+from workflow.data.windows.trajectories import FURTHEST, PlacedStep, Predict, place_steps
+from workflow.driver.folder import write_json
+from workflow.errors import DataError
+from workflow.ingest import chain as chains
+from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.local.trained_chain import for_trained_model, may_augment, sample_spacing
+from workflow.ingest.local.unseen_data import Simulation
+from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.field_scores import levels_differ
+from workflow.scoring.member_scores import Origin
+from workflow.scoring.rollouts import further_starts
+from workflow.scoring.scores import verdict
+from workflow.system.progress import Progress
+from workflow.training.validation.field_comparison import warn_of_shared_scale
+from workflow.training.validation.nearest_design import NearestDesign
+from workflow.training.validation.scoring import Normalisation
+
+METRICS, STAGES = "learners.evaluation.fields", "transforms.fields"  # loaded like plug-ins
+HORIZON = 30  # steps of a rollout on other data than the validation samples
+
+
+def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
+    """Return whether a run is scored by VRMSE rather than by the point-cloud metrics."""
+    target = ModelAttributes(model).target
+    return supports(model, Predicts) and target in chains.output_shapes(chain)
+
+
+@dataclass(frozen=True, kw_only=True)
+class _Data:
+    """The steps that a model is scored on."""
+
+    steps: Iterator[PlacedStep]
+    target: str
+    history: int  # frames of the input, or 0 if the target is not their successor
+    has_time_window: bool
+    contracts: list[Callable[[], DataContract]]  # of the model, and then of each series so far
+    is_test: bool  # other data than the run's validation samples
+    are_whole_outputs: bool = False  # in place of patches
+    restarts: Sequence[Any] = ()
+    apart: bool = False
+    interpolate: bool = False
+
+
+@dataclass
+class _Tally:
+    """What has been scored."""
+
+    counts: Counter[Hashable] = field(default_factory=Counter)  # of samples, by simulation
+    fingerprints: list[int] = field(default_factory=list)
+    cells: str = ""  # which cells count, and how
+
+
+def evaluate_fields(
+    trained: TrainedRun,
+    surrogate: Any,
+    simulations: Iterable[Simulation] | None,
+    *,
+    draws: int,
+    folder: Path,
+    horizon: int | None,
+    plot: bool,
+    screen: Progress,
+) -> dict[str, Any]:
+    """Print, save and return the errors on `simulations` or, if None, on the validation samples."""
+    from learners.evaluation.fields import FieldEvaluation, MeanLosses, SamplePredictor
+
+    config, chain = trained.config, trained.stages
+    model = ModelAttributes(surrogate.model)
+    target = model.target
+    data = _select_data(trained, target, simulations)
+    contract = data.contracts[0]()
+    first = next(data.steps)
+    steps = itertools.chain(iter([first]), data.steps)
+    by_loss = MeanLosses(surrogate, target)
+    has_no_vrmse = model.predicts_logits or _is_one_cell(first, target)
+    if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
+        return _evaluate_losses(by_loss, steps, folder, screen)
+    predict = SamplePredictor(surrogate, target, config.seed)
+    nearest = None if data.has_time_window else _nearest(trained, surrogate, target)
+    size = first.arrays[target].size
+    if size == 1 or CellWeights.declared(contract, chain, target).has_numbers:
+        labels = [channel.label for channel in contract.channels([target])]
+        labels = labels if len(labels) == size else [target]
+        return _evaluate_numbers(predict, nearest, steps, target, labels, folder, screen)
+    periodic = traits_of(surrogate.network).periodic or False
+    evaluation = FieldEvaluation(
+        predict,
+        draws=draws if predict.is_stochastic(fetched(first.arrays)) else 1,
+        target=target,
+        history=data.history,
+        nearest=nearest,
+        horizon=horizon or (HORIZON if data.is_test else FURTHEST),
+        steps=horizon,
+        restarts=data.restarts,
+        apart=data.apart,
+        model_inputs=model.inputs or (),
+        on_progress=lambda line: screen.turn(lambda: line),
+        baselines=config.validation.baselines,
+        interpolate=data.interpolate,
+        periodic=None if POSITIONS in first.arrays else periodic,
+        extremes=by_channel(trained.extremes(), contract, target) if data.history else None,
+    )
+    has_members = first.sample.member is not None
+    del first  # which may be large
+    tally = _add_steps(evaluation, steps, data, chain, screen)
+    repeated = trained.warn_of_overlap(tally.fingerprints, is_test=data.is_test)
+    with screen:
+        results = evaluation.results(_channel_names(data, chain))
+    results |= {"samples": tally.counts.total(), "simulations": len(tally.counts)}
+    results |= {"cells": tally.cells, "in_training_data": repeated}
+    _print_results(results, evaluation.text(results), data, config, screen, has_members=has_members)
+    folder.mkdir(parents=True)
+    evaluation.write(folder, results)
+    if plot:
+        evaluation.draw(folder, results)
+    screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
+    return dict(results)
+
+
+def _select_data(
+    trained: TrainedRun, target: str, simulations: Iterable[Simulation] | None
+) -> _Data:
+    config, chain = trained.config, trained.stages
+    window = autoregressive_stage(chain)
+    history = window.history if window and target in window.makes() else 0
+    contract = trained.contract()
+    contracts = [lambda: contract]
+    pipeline = partial(Pipeline, for_trained_model(chain), seed=config.seed, contract=contract)
+    windows = pipeline().windows
+    data = partial(
+        _Data,
+        target=target,
+        history=history,
+        has_time_window=bool(windows and windows.history),
+        contracts=contracts,
+    )
+    if simulations is not None:
+        return data(steps=_steps_of(simulations, pipeline, contracts), is_test=True)
+    samples = _validation_samples(trained.validated)
+    are_patches = RIM in samples[0].arrays
+    are_whole_outputs = are_patches and history > 0
+    if are_whole_outputs:
+        samples = _whole_outputs(trained.validated)
+    augments = bool(config.replay.augment) and not are_patches
+    spacing = sample_spacing(chain, windows, contract, augments=augments)
+    steps = list(place_steps(samples, spacing))
+    return data(
+        steps=iter(steps),
+        is_test=False,
+        are_whole_outputs=are_whole_outputs,
+        restarts=further_starts(steps),
+        apart=spacing.apart,
+        interpolate=spacing.unforced,
+    )
+
+
+def _add_steps(
+    evaluation: Any,
+    steps: Iterable[PlacedStep],
+    data: _Data,
+    chain: Sequence[Transform],
+    screen: Progress,
+) -> _Tally:
+    target, tally = data.target, _Tally()
+    weights = CellWeights()
+    placed = data.is_test or not may_augment(chain)
+    with screen:
+        for step in steps:
+            if step.simulation not in tally.counts:
+                weights = CellWeights.declared(data.contracts[-1](), chain, target, placed=placed)
+            arrays = fetched(without_context(step.arrays))
+            arrays[target] = without_rim(arrays[target], step.arrays.get(RIM))
+            cells = weights.of(step.sample.box, arrays, target)
+            origin = Origin.of(step.sample)
+            if not step.is_last:  # a sample has only the time of its last step
+                origin = origin._replace(time_s=np.nan)
+            if step.sample.member and len(data.contracts) > 2:  # each series counts from 0
+                origin = origin._replace(simulation=f"{origin.simulation} of {step.sample.stream}")
+            evaluation.add(
+                arrays,
+                step.trajectory,
+                step.position,
+                scored=step.scored,
+                cells=cells,
+                origin=origin,
+                whole_spread=step.sample.whole_spread,
+            )
+            tally.counts[step.simulation] += step.scored
+            tally.fingerprints += [step.sample.fingerprint] * step.scored
+            screen.turn(lambda: f"{tally.counts.total()} samples evaluated")
+    if cells.by_level and any(map(levels_differ, arrays[target])):
+        warn_of_shared_scale(weights.levels)
+    how = [describe_patches(step.arrays, target), weights.describe(cells)]
+    tally.cells = ", ".join(filter(None, how))
+    return tally
+
+
+def _channel_names(data: _Data, chain: Sequence[Transform]) -> list[str]:
+    maker = next(stage for stage in chain if data.target in stage.makes())
+    names = list(maker.records) if supports(maker, HasRecords) else []
+    if supports(maker, NamesChannels) and set(names) <= set(chains.required_records(chain)):
+        return [channel.label for channel in data.contracts[-1]().channels(names)]
+    return names
+
+
+def _print_results(
+    results: dict[str, Any],
+    scores: str,
+    data: _Data,
+    config: Config,
+    screen: Progress,
+    *,
+    has_members: bool,
+) -> None:
+    screen.print(f"{results['samples']} samples, from {results['simulations']} simulation(s)")
+    if data.are_whole_outputs:
+        screen.print("These are the held-out outputs of which the run has kept the whole grid.")
+    elif not data.is_test:
+        screen.print(f"These are the run's validation samples. {_limit(config)} limits them.")
+    if not (data.is_test or config.validation.data or has_members):
+        screen.print("They lie between training outputs, so the scores are optimistic; see --on.")
+    if results["cells"]:
+        screen.print(f"Scores are {results['cells']}.")
+    screen.print(scores)
+    if data.has_time_window and not data.history:
+        screen.print(
+            "No persistence or rollout: a stage after NextStep may have changed the target."
+        )
+    elif data.history and not results["rollout"]:
+        screen.print(
+            "No rollout: no later sample is within reach, or the forcing until then is unknown. "
+            "See --on, --rollout and NextStep's validation_unroll."
+        )
+
+
+def _limit(config: Config) -> str:
+    """Name the keys that limit the number of validation samples."""
+    validation = config.validation
+    by_samples = f"validation.max_samples={validation.max_samples}"
+    if validation.data:
+        return by_samples
+    return f"validation.windows={validation.windows} with {by_samples}"
+
+
+def _is_one_cell(step: PlacedStep, target: str) -> bool:
+    return set(step.arrays[target].shape[1:]) == {1}
+
+
+def _evaluate_losses(
+    evaluation: Any, steps: Iterable[PlacedStep], folder: Path, screen: Progress
+) -> dict[str, Any]:
+    with screen:
+        for count, step in enumerate((step for step in steps if step.scored), 1):
+            evaluation.add(fetched(step.arrays))
+            screen.turn(f"{count} samples evaluated".format)
+    folder.mkdir(parents=True)
+    screen.print(evaluation.write(folder))
+    screen.print("No VRMSE, rollout or plot: only the loss can compare the output with the target.")
+    screen.print(f"written: {folder / 'losses.json'}")
+    return dict(json.loads((folder / "losses.json").read_text()))
+
+
+def _nearest(trained: TrainedRun, surrogate: Any, target: str) -> Predict | None:
+    """Return the baseline of a steady model on a mesh, if its training designs are known."""
+    known = trained.replay_samples() if POSITIONS in surrogate.model.needs() else []
+    if not known:
+        return None
+    normalisation = Normalisation(surrogate.normaliser, surrogate.moments)
+    nearest = NearestDesign([sample.arrays for sample in known], normalisation, target)
+    return lambda arrays: nearest.guess(arrays)[1]
+
+
+def _evaluate_numbers(
+    predict: Predict,
+    nearest: Predict | None,
+    steps: Iterable[PlacedStep],
+    target: str,
+    labels: Sequence[str],
+    folder: Path,
+    screen: Progress,
+) -> dict[str, Any]:
+    """Score each number of the target by its RMSE in physical units."""
+    ways = {"model": predict} | ({"nearest": nearest} if nearest else {})
+    samples = (fetched(step.arrays) for step in steps if step.scored)
+    rows = [[arrays[target], *(guess(arrays) for guess in ways.values())] for arrays in samples]
+    truth, *guesses = (
+        np.array(rows, np.float64).reshape(len(rows), len(ways) + 1, -1).swapaxes(0, 1)
+    )
+    errors = [
+        np.sqrt(np.square(one - truth).mean(axis=0)) for one in (*guesses, truth.mean(axis=0))
+    ]
+    rmse = {}
+    for label, (own, *others) in zip(labels, np.transpose(errors).tolist(), strict=False):
+        baselines = dict(zip([*ways, "mean"][1:], others, strict=True))
+        screen.print(verdict(f"RMSE of {label} on {len(rows)} samples", own, baselines, None))
+        rmse[label] = {"model": own, **baselines}
+    results = {"format": 1, "samples": len(rows), "rmse": rmse}
+    folder.mkdir(parents=True)
+    write_json(folder / "rmse.json", results)
+    screen.print(f"written: {folder / 'rmse.json'}")
+    return results
+
+
+def _validation_samples(checkpoint: Path) -> list[Sample]:
+    if not (samples := stored_held_out_samples(checkpoint)):
+        raise DataError(f"{checkpoint} has no validation samples. Pass data with --on.")
+    return samples
+
+
+def _whole_outputs(checkpoint: Path) -> list[Sample]:
+    if not (samples := whole_outputs(checkpoint)):
+        raise DataError(
+            f"{checkpoint} has only patches, as its budget left no room for whole outputs. Stop "
+            "the run, which saves them, or pass data with --on."
+        )
+    return samples
+
+
+def _steps_of(
+    simulations: Iterable[Simulation],
+    make: Callable[..., Pipeline],
+    contracts: list[Callable[[], DataContract]],
+) -> Iterator[PlacedStep]:
+    """Yield the steps of each series, after adding what returns its contract to the list."""
+    for i, series in enumerate(simulations):
+        pipeline = make(where=series.path)
+        contracts.append(pipeline.own_contract)
+        samples = series.samples(pipeline)
+        first = iter([*itertools.islice(samples, 1)])  # with which a time step is inferred
+        spacing = sample_spacing((), pipeline.windows, pipeline.contract)
+        for step in place_steps(itertools.chain(first, samples), spacing):
+            yield step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))

@@ -1,0 +1,204 @@
+"""Write a config that predicts the next output of the fields or the mesh of a declared layout."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from workflow.commands.suggestion.array_ledger import Proposal
+from workflow.commands.suggestion.config_text import ASSEMBLE, BATCH_SIZE, render
+from workflow.commands.suggestion.domain_settings import DomainSettings, domain_settings
+from workflow.commands.suggestion.inventory import Inventory
+from workflow.commands.suggestion.pairing import NEXT_STEP, pairing_settings, takes_interval
+from workflow.commands.suggestion.reach import Travel, is_large
+from workflow.commands.suggestion.suggest_fields import (
+    NOISY_STEPS,
+    PATCH_STEPS,
+    STEPS,
+    fit_to_windows,
+    parameters_stage,
+    storage_settings,
+    training_settings,
+)
+from workflow.data.windows.period import INTERVAL
+from workflow.data.windows.steps import PRESCRIBED
+from workflow.driver.planning.recipe import UNROLL
+from workflow.errors import ConfigError
+from workflow.streams.files.foreign import RECIPE
+
+MAX_EDGES = 2**20  # in all steps of a batch; a gradient needs about 2 kB for each
+SEEDS = 1024
+# Settings for a mesh that needs seeds.
+LARGE_VALIDATION = {"windows": 2, "max_samples": 2, "evaluate_every": 200}
+LARGE_RESERVOIR = 64
+
+Stage = dict[str, Any]
+
+
+def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -> Proposal:
+    """Return YAML that trains a network on the fields, or on the nodes of a `mesh`.
+
+    Args:
+        section: The text of the config's `source` section.
+
+    Raises:
+        ConfigError: Nothing changes from one output to the next.
+    """
+    assert source.inferred is not None
+    layout, seen = source.inferred.layout, source.inferred.changes
+    specs = layout.fields
+    if mesh is not None:
+        records = layout.points[mesh].records.items()
+        specs = {f"{mesh}/{k.partition('/')[0]}": spec for k, spec in records}
+        specs = {
+            k: spec for k, spec in specs.items() if k not in (f"{mesh}/id", f"{mesh}/position")
+        }
+    if source.inferred.targets:
+        return _steady_config(source, section, mesh)
+    given = [name for name, spec in specs.items() if spec.static and name in seen.shapes]
+    predicted = [name for name, spec in specs.items() if not spec.static and name in seen.shapes]
+    steady = max(seen.outputs.values()) == 1 and source.recording.finished
+    if mesh is not None and not predicted:
+        raise ConfigError(
+            f"{source.path} has an unstructured mesh, but no values that change on the "
+            f"{layout.points[mesh].rows} that Billow reads. {RECIPE}"
+        )
+    if not seen.valid.intersection(specs):
+        raise ConfigError(
+            f"{source.path}: all values of {', '.join(specs)} are missing or invalid."
+        )
+    if not predicted or (steady and (not given or len(seen.outputs) == 1)):
+        raise ConfigError(
+            f"{source.path} has {'only one output' if steady else 'no values that change'}. "
+            "Predicting the next output needs at least two that differ."
+        )
+    varying = [*source.varying_parameters]
+    chain: list[Stage] = [{"use": NEXT_STEP, "records": predicted}]
+    prescribed = {k: patches for k, patches in source.inferred.prescribed.items() if k in predicted}
+    chain[0] |= {"given": given + [PRESCRIBED] * bool(prescribed)} if given else {}
+    batch_size = BATCH_SIZE
+    if mesh is not None:  # whose batches are costly
+        batch_size = min(BATCH_SIZE, max(2, len(source.recording.iterations) // 4))
+    has_seeds = _count_edges(source, mesh) * batch_size > MAX_EDGES
+    fits = _count_edges(source, mesh) * batch_size * UNROLL <= MAX_EDGES
+    obstacle = "" if fits else "the mesh is too large"
+    if f"{mesh}/position" in seen.changed:
+        obstacle = "the mesh moves"
+    pairing = {"history": 0} if steady else pairing_settings(source, predicted, unroll=not obstacle)
+    chain[0] |= pairing
+    if takes_interval(chain[0]):
+        varying.append(INTERVAL)
+    if varying:
+        chain.append(parameters_stage(varying))
+    sizes = {"channels": seen.channels(predicted)} | ({"history": 0} if steady else {})
+    if extra := seen.channels([*given, *prescribed]) + len(varying):
+        sizes["extra_channels"] = extra
+    grid: list[int] = []
+    domain = DomainSettings()
+    if mesh is None:
+        shapes = {seen.shapes[name][0] for name in (*predicted, *given)}
+        grid = [min(cells) for cells in zip(*shapes, strict=True)]
+        first = _on_grid(grid, staggered=len(shapes) > 1)
+        chain = first + chain
+        shape = (seen.channels(predicted), *grid)
+        domain = domain_settings(source, first, predicted, shape=shape, steady=steady, given=given)
+        network = domain.network(**sizes)
+    else:
+        chain.insert(0, {"use": "transforms.graph:Graph", "points": mesh})
+        chain[0] |= {"prescribed": prescribed} if prescribed else {}
+        chain[0] |= {"seeds": SEEDS} if has_seeds else {}
+        network = _graph_network(source, mesh, sizes)
+    training = training_settings(domain.travel, batch_size)
+    training.is_batch_lowered = batch_size < BATCH_SIZE
+    training.validation |= LARGE_VALIDATION if has_seeds else {}
+    if not steady:
+        fit_to_windows(training, source, predicted, pairing, obstacle)
+    values = _frame_values(source, predicted + given if steady else predicted, varying)
+    most = LARGE_RESERVOIR if has_seeds else None
+    steps = STEPS if steady else NOISY_STEPS
+    text = render(
+        source=section,
+        chain=chain,
+        training=training,
+        storage=storage_settings(values, pairing, most, in_patches=is_large(grid)),
+        network=network,
+        domain=domain,
+        on_grid=mesh is None,
+        steady=steady,
+        steps_after_end=PATCH_STEPS[len(grid)] if is_large(grid) else steps,
+    )
+    return Proposal(text, warnings=domain.warnings)
+
+
+def _graph_network(source: Inventory, mesh: str, sizes: dict[str, int]) -> Stage:
+    assert source.inferred is not None
+    dimensions = source.inferred.changes.channels([f"{mesh}/position"])
+    return {"use": "learners.graph_network:GraphNetwork", **sizes, "dimensions": dimensions}
+
+
+def _frame_values(source: Inventory, records: list[str], parameters: list[str]) -> int:
+    """Return the size of a frame of these records, with a further channel for each parameter."""
+    assert source.inferred is not None
+    seen = source.inferred.changes
+    cells = max(math.prod(seen.shapes[name][0]) for name in records)
+    return cells * (seen.channels(records) + len(parameters))
+
+
+def _count_edges(source: Inventory, mesh: str | None) -> int:
+    edges = source.species.get(f"{mesh}_edges")
+    return max(edges.counts) if edges else 0
+
+
+def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposal:
+    """Return YAML that predicts the results of a design from all else that is known of it."""
+    assert source.inferred is not None
+    seen, results = source.inferred.changes, source.inferred.targets
+    inputs = [n for n in seen.shapes if n not in results and not n.startswith(f"{mesh}_edges/")]
+    fields = [name for name in results if name in seen.shapes]
+    names = [name for name in source.varying_parameters if name not in results]
+    if len(seen.outputs) < 2 or not inputs or not (fields or mesh):
+        raise ConfigError(f"{source.path} needs several designs, each with inputs and results.")
+    chain: list[Stage] = [{"use": "transforms.fields:Channels", "records": inputs, "name": "input"}]
+    if names:
+        chain.append(parameters_stage(names))
+    sizes = {"channels": seen.channels(fields) or len(results), "history": 0}
+    sizes["extra_channels"] = seen.channels(inputs) + len(names)
+    if fields:
+        chain.append({"use": "transforms.fields:Channels", "records": fields})
+    else:
+        chain.append({"use": "transforms.fields:Parameters", "names": results, "name": "target"})
+        sizes["pooled"] = True
+    has_seeds = fields and 2 * _count_edges(source, mesh) > MAX_EDGES
+    domain = DomainSettings()
+    if mesh is None:
+        grid = seen.shapes[fields[0]][0]
+        shape = (seen.channels(fields), *grid)
+        domain = domain_settings(source, [ASSEMBLE], fields, shape=shape, steady=True)
+        network = domain.network(**sizes)
+    else:
+        graph: Stage = {"use": "transforms.graph:Graph", "points": mesh}
+        chain.insert(0, graph | ({"seeds": SEEDS} if has_seeds else {}))
+        network = _graph_network(source, mesh, sizes)
+    training = training_settings(Travel(), 2)
+    training.validation |= LARGE_VALIDATION if has_seeds else {}
+    values = _frame_values(source, inputs + fields, names)
+    text = render(
+        source=section,
+        chain=chain,
+        training=training,
+        storage=storage_settings(values, {"history": 0}, LARGE_RESERVOIR if has_seeds else None),
+        network=network,
+        domain=domain,
+        on_grid=mesh is None,
+        steady=True,
+        steps_after_end=5 * STEPS,
+    )
+    return Proposal(text, dict.fromkeys(results, "a result, but the model predicts the fields"))
+
+
+def _on_grid(grid: list[int], *, staggered: bool) -> list[Stage]:
+    """Return the stages that give all fields one grid."""
+    chain: list[Stage] = [ASSEMBLE]
+    if staggered:
+        chain.append({"use": "transforms.fields:Crop", "region": [[0, cells] for cells in grid]})
+    return chain

@@ -1,0 +1,1 @@
+"""What frames, samples and plug-ins are."""

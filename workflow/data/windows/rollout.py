@@ -1,0 +1,93 @@
+"""Feed a field surrogate its own output.
+
+Validation, `billow evaluate` and `Surrogate.rollout` all advance their frames here. Arrays have the
+shape (samples, channels, *grid), and an input begins with `history` frames of the target; see
+`workflow.data.windows.steps`. They may be tensors instead, for which nothing waits for a GPU.
+"""
+
+from __future__ import annotations
+
+import sys
+from typing import Any, Protocol, TypeVar
+
+import numpy as np
+
+from workflow.data.types import Array
+
+ArrayOrTensor = TypeVar("ArrayOrTensor", bound=Any)
+
+
+def library_of(values: object) -> Any:
+    """Return torch for a tensor, and otherwise NumPy. The functions used here are alike in both."""
+    torch = sys.modules.get("torch")
+    return torch if torch and isinstance(values, torch.Tensor) else np
+
+
+def latest_frame(inputs: ArrayOrTensor, history: int, channels: int) -> ArrayOrTensor:
+    """Return the newest frame of an input. Predicting it again is the baseline "persistence"."""
+    end = history * channels
+    frame: ArrayOrTensor = inputs[:, max(0, end - channels) : end]
+    return frame
+
+
+def masked_like(reference: Array, array: Array) -> Array:
+    """Return `array` with NaN in the invalid (NaN) cells of `reference`."""
+    xp = library_of(array)
+    invalid = xp.isnan(reference)
+    return array if xp is np and not invalid.any() else xp.where(invalid, np.nan, array)
+
+
+class Memory(Protocol):
+    """Keeps a state of fixed size in place of a history. The state ends with the latest frame."""
+
+    @property
+    def frames(self) -> int:
+        """The history that a state needs before the model can use it."""
+
+    def start(self, history: Array) -> Array:
+        """Return the state after some frames."""
+
+    def advance(self, state: Array, frame: Array) -> Array:
+        """Return the state after another frame."""
+
+
+class Rollout:
+    """The input frames of a model, as its outputs replace the true ones.
+
+    Args:
+        frames: The initial frames, oldest first, (samples, history x channels, *grid).
+        history: Their number.
+        memory: If given, its state takes the place of the frames.
+
+    Attributes:
+        start: The newest initial frame. Its invalid cells stay invalid.
+        steps: The number of outputs so far.
+        diverged: Whether any of them was not finite in a valid cell.
+    """
+
+    def __init__(self, frames: Array, history: int, memory: Memory | None = None) -> None:
+        self._xp = library_of(frames)
+        self._memory = memory
+        self._frames = memory.start(frames) if memory else frames
+        self._channels = frames.shape[1] // history
+        self.start = latest_frame(frames, history, self._channels)
+        self.steps = 0
+        self.diverged = False
+
+    def next_input(self, *given: Array) -> Array:
+        """Return the frames, followed by any channels that are given for the next step."""
+        inputs: Array = self._xp.concatenate([self._frames, *given], axis=1)
+        return inputs
+
+    def advance(self, output: Array) -> None:
+        """Replace the oldest frame by an output, which has the shape of `start`."""
+        xp = self._xp
+        self.diverged = self.diverged | ~(xp.isfinite(output) | xp.isnan(self.start)).all()
+        newest = masked_like(self.start, output)
+        if self._memory:
+            self._frames = self._memory.advance(self._frames, newest)
+        elif self._frames.shape[1] == self._channels:  # saves a copy
+            self._frames = newest
+        else:
+            self._frames = xp.concatenate([self._frames[:, self._channels :], newest], axis=1)
+        self.steps += 1
