@@ -1,4 +1,4 @@
-"""The PyTorch side of `billow.dataset`: a client of the batch server in `workflow.driver.dataset`."""
+"""The PyTorch side of `billow.dataset`: a client of the server in `workflow.driver.dataset`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Interfaces of models, optimizers and replay policies. See also workflow/protocols.py."""
+"""Interfaces of models, optimizers and replay policies. See also workflow/data/protocols.py."""
 
 from __future__ import annotations
 

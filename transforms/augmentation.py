@@ -27,7 +27,7 @@ ATTEMPTS = 16  # to find a part of a sample that has valid cells
 
 
 class Augmenter:
-    """Builds the batches of a replay shard; see `workflow.data.abilities.transform_abilities.Sampler`.
+    """Builds the batches of a replay shard, as a `transform_abilities.Sampler`.
 
     Args:
         stages: The transforms. Their frames have only the arrays of a sample.

@@ -120,7 +120,7 @@ class SampleStore:
 
 
 class ReferenceStore:
-    """Samples by slot. Their large arrays stay in the object store; see `workflow.data.arrays.stored`.
+    """Samples by slot. Their large arrays stay in the object store, as `StoredArray`.
 
     Args:
         shapes: Shape of each array of one sample.

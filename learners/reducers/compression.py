@@ -41,7 +41,7 @@ class HardThreshold:
     def compress(
         self, values: Array, memory: Mapping[str, Array], *, step: int
     ) -> tuple[Array, Mapping[str, Array]]:
-        """Return the indices to send and the new state. See workflow/protocols.py."""
+        """Return the indices to send and the new state. See workflow/data/protocols.py."""
         size = np.abs(values)
         threshold = memory.get("threshold")
         if threshold is None or step % self.refresh == 0:

@@ -1,9 +1,9 @@
 """Apply a local network to a large grid tile by tile, with the result of the whole grid.
 
-Each tile has a halo as wide as the network sees; see `workflow.data.arrays.locality`. Two checks find a
-network that depends on more than its neighbourhood, which then gets the whole grid. With each set
-of weights, tiles are compared with the whole on reduced grids. In each call, neighbouring tiles
-compute one layer of cells twice.
+Each tile has a halo as wide as the network sees; see `workflow.data.arrays.locality`. Two checks
+find a network that depends on more than its neighbourhood, which then gets the whole grid. With
+each set of weights, tiles are compared with the whole on reduced grids. In each call, neighbouring
+tiles compute one layer of cells twice.
 """
 
 from __future__ import annotations

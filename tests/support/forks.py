@@ -38,7 +38,7 @@ LIGHT = (
 WITH_TORCH = (*LIGHT, "torch._dynamo", "workflow.driver.run", "learners.peers.worker")
 NEEDS_TORCH = re.compile(
     r"torch|learners|tests\.integration|dataset|load_model"
-    r"|(billow|workflow\.cli)[ .](run|resume|check|evaluate|export|infer|replay-step)"
+    r"|(billow|workflow\.commands\.cli)[ .](run|resume|check|evaluate|export|infer|replay-step)"
 )
 ABOUT_IMPORTS = re.compile(r"sys\.(modules|meta_path)")
 READ_AT_START = re.compile(

@@ -20,12 +20,6 @@ BUILT_IN = re.compile(rf"({'|'.join(PACKAGES)})\.")
 def test_no_import_cycles():
     """Also covers cycles between a package and its own modules, which import-linter allows."""
     graph = grimp.build_graph(*PACKAGES, cache_dir=None)
-    for exception in [
-        *CONTRACTS["Layers"]["ignored_imports"],
-        "learners.inference.surrogate -> *.deploy.*",
-    ]:
-        for found in graph.find_matching_direct_imports(import_expression=exception):
-            graph.remove_import(**found)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}
     TopologicalSorter(imports).prepare()  # raises CycleError
 

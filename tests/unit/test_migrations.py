@@ -25,7 +25,18 @@ OLD_PATHS = {
     "learners.distances:Sliced": "learners.components.distances:Sliced",
     "learners.losses:RelativeError": "learners.components.losses:RelativeError",
     "workflow.assignments:Everyone": "workflow.ingest.assignments:Broadcast",
+    "workflow.drill.hook:GradientHook": "workflow.commands.drill.hook:GradientHook",
+    "workflow.ensemble.adaptive:Adaptive": "workflow.ingest.ensemble.adaptive:Adaptive",
+    "workflow.loggers.wandb:WandB": "workflow.monitor.loggers.wandb:WandB",
+    "workflow.protocols:Transform": "workflow.data.protocols:Transform",
+    "workflow.types:Dropped": "workflow.data.types:Dropped",
     "workflow.averaging.choices:Ring": "workflow.averaging.strategies:Ring",
+    "learners.surrogate:Surrogate": "learners.inference.surrogate:Surrogate",
+    "learners.surrogate:load": "learners.inference.loading:load",
+    "workflow.abilities.network_traits:NetworkTraits": (
+        "workflow.data.abilities.network_traits:NetworkTraits"
+    ),
+    "workflow.abilities.ragged:Ragged": "workflow.data.abilities.ragged:Ragged",
     "learners.learner:Learner": "learners.learner:TorchLearner",
     "learners.peers.learner:PeerLearner": "learners.learner:TorchLearner",
 }

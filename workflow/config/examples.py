@@ -6,10 +6,9 @@ import json
 import re
 from pathlib import Path
 
-from workflow.data import plugins
 from workflow.errors import ConfigError
 
-_ROOT = Path(plugins.__file__).resolve().parents[1]
+_ROOT = Path(__file__).resolve().parents[2]
 _INSTALLED = _ROOT / "billow" / "configs"  # where a wheel has the checkout's configs/
 EXAMPLES_FOLDER = _INSTALLED if _INSTALLED.is_dir() else _ROOT / "configs"
 

@@ -287,7 +287,7 @@ def _import(path: str, where: str) -> Any:
 def _check_hidden(module_name: str, where: str) -> None:
     """Raise ConfigError if one of Billow's packages hides a module in the current folder."""
     top = module_name.partition(".")[0]
-    if top not in (*SHIPPED, "billow") or Path.cwd() == Path(__file__).resolve().parents[1]:
+    if top not in (*SHIPPED, "billow") or Path.cwd() == Path(__file__).resolve().parents[2]:
         return
     for own in (Path.cwd() / f"{top}.py", Path.cwd() / top):
         if own.exists():
@@ -428,7 +428,9 @@ class Call:
     def resolve(self) -> Any:
         """Return an instance of a class, a copy of a module, or a function with its arguments."""
         if saved_objects.is_module(self.target):
-            return saved_objects.copy_module(self.target)
+            from workflow.data.module_copy import copy_network
+
+            return copy_network(self.target)
         return self() if isinstance(self.target, type) else self._bound()
 
     def _bound(self) -> Any:
@@ -652,5 +654,5 @@ def check_protocol(plugin: object, protocol: type[Any], where: str) -> None:
     if lacking:
         raise ConfigError(
             f"{where}: {type(plugin).__name__} does not implement {protocol.__name__}: it has no "
-            f"{', '.join(lacking)}. See workflow/protocols.py."
+            f"{', '.join(lacking)}. See workflow/data/protocols.py."
         )

@@ -47,13 +47,6 @@ def is_module(value: object) -> bool:
     return torch is not None and isinstance(value, torch.nn.Module)
 
 
-def copy_module(module: Any) -> Any:
-    """Return an independent copy of a module, with its weights."""
-    from workflow.data.module_copy import copy_network
-
-    return copy_network(module)
-
-
 def folder() -> Path:
     """Return where the objects are. Pickled code is valid for only one version of Python."""
     data = Path(os.environ.get("XDG_DATA_HOME", ""))
@@ -137,7 +130,9 @@ def _file(use: str) -> Path:
 
 def _for_training(module: Any) -> Any:
     """Copy a module to the CPU. One that was left in eval mode as a whole is to be trained."""
-    copy = copy_module(module).cpu()
+    from workflow.data.module_copy import copy_network
+
+    copy = copy_network(module).cpu()
     return copy if copy.training else copy.train()
 
 

@@ -12,10 +12,22 @@ MODULES = {
     "learners.decoders": "learners.components.decoders",
     "learners.distances": "learners.components.distances",
     "learners.losses": "learners.components.losses",
+    "learners.surrogate": "learners.inference.surrogate",
+    "workflow.abilities.network_traits": "workflow.data.abilities.network_traits",
+    "workflow.abilities.ragged": "workflow.data.abilities.ragged",
     "workflow.assignments": "workflow.ingest.assignments",
     "workflow.averaging.choices": "workflow.averaging.strategies",
+    "workflow.drill.hook": "workflow.commands.drill.hook",
+    "workflow.ensemble.adaptive": "workflow.ingest.ensemble.adaptive",
+    "workflow.loggers.mlflow": "workflow.monitor.loggers.mlflow",
+    "workflow.loggers.tensorboard": "workflow.monitor.loggers.tensorboard",
+    "workflow.loggers.wandb": "workflow.monitor.loggers.wandb",
+    "workflow.types": "workflow.data.types",
 }
+PROTOCOLS = ("Assignment", "Attack", "Compression", "Normaliser", "Producer", "Rule", "Transform")
 NAMES = {  # in the present modules
+    **{f"workflow.protocols:{name}": f"workflow.data.protocols:{name}" for name in PROTOCOLS},
+    "learners.inference.surrogate:load": "learners.inference.loading:load",
     "learners.learner:Learner": "learners.learner:TorchLearner",
     "learners.peers.learner:PeerLearner": "learners.learner:TorchLearner",
     "workflow.ingest.assignments:Everyone": "workflow.ingest.assignments:Broadcast",

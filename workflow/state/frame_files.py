@@ -96,7 +96,7 @@ def is_intact(checkpoint: Path, location: Location) -> bool:
 
 @dataclass(frozen=True)
 class FileSource:
-    """A `workflow.data.arrays.stored.Source` in a checkpoint. It is verified whenever it is read."""
+    """A `stored.Source` in a checkpoint. It is verified whenever it is read."""
 
     checkpoint: Path
     id: str

@@ -260,5 +260,5 @@ def test_later_weights_of_a_loaded_model_are_not_checked_again(edit, monkeypatch
     train()
     model = billow.load_model("run", trust="checked")
     billow.resume("run", "limits.max_steps=5", inline=True)
-    monkeypatch.delattr("learners.inference.surrogate.verify_model")
+    monkeypatch.delattr("learners.inference.loading.verify_model")
     assert model.latest().about["step"] == 5

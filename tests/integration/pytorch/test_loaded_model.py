@@ -12,7 +12,7 @@ import xarray
 import yaml
 
 import billow
-from learners.inference import surrogate
+from learners.deploy import safetensors_file
 from tests.integration.pytorch import kit
 from tests.support import entries
 from workflow.commands.cli.app import main
@@ -144,7 +144,7 @@ def test_a_surface_from_stl_equals_that_from_vtp(capsys):
 
 def test_an_export_without_room_for_examples_keeps_their_shapes(monkeypatch):
     kit.run(kit.config(producer={"use": kit.wave, "cells": 1000}))
-    monkeypatch.setattr(surrogate, "EXAMPLE_BYTES", 1000)
+    monkeypatch.setattr(safetensors_file, "EXAMPLE_BYTES", 1000)
     whole, model = kit.load(), kit.load(billow.export("run", "m.safetensors"))
     assert model.examples["input"].shape == (0, 1, 1000)
     x = whole.examples["input"]

@@ -1,7 +1,7 @@
 """A Slurm job with its real steps, whose tasks only write down what they were given.
 
-It takes the arguments of `workflow.commands.jobs.job_main`. Each task appends a line to RUNFOLDER/tasks,
-with its kind, its node, its number of CPUs and its GPUs.
+It takes the arguments of `workflow.commands.jobs.job_main`. Each task appends a line to
+RUNFOLDER/tasks, with its kind, its node, its number of CPUs and its GPUs.
 """
 
 import json

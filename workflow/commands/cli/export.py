@@ -1,4 +1,4 @@
-"""Options and output of `billow export`, which is implemented in `workflow.commands.evaluation.export`."""
+"""Options and output of `billow export`; see `workflow.commands.evaluation.export`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Execute the run of a drill: `python -m workflow.commands.drill.run_main FOLDER [key=value ...]`."""
+"""Run a drill: `python -m workflow.commands.drill.run_main FOLDER [key=value ...]`."""
 
 from __future__ import annotations
 

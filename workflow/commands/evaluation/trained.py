@@ -78,7 +78,7 @@ class TrainedRun:
         return self.checkpoint.resolve().parents[1]
 
     def surrogate(self, *, allow_changed_code: bool = False) -> Any:
-        """Load the model as a `learners.inference.surrogate.Surrogate`, unless its code has changed."""
+        """Load the model as a `Surrogate`, unless its code has changed."""
         from learners.evaluation.fields import make_surrogate
         from learners.inference.self_check import verify
 

@@ -1,5 +1,5 @@
 # mypy: disable-error-code="no-untyped-def, untyped-decorator, call-arg, unreachable"
-"""The compiled loops over large fields. Load this module with `workflow.data.arrays.scans.kernels`."""
+"""The compiled loops over large fields. Load this module with `scans.kernels`."""
 
 import numpy as np
 from numba import njit, types

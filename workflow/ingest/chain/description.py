@@ -2,7 +2,8 @@
 
 A stage declares an axis as -1 if its length is the frame's current particle count. Samples are
 stacked into batches, so an earlier stage must fix the count of that species, unless the chain ends
-with `workflow.data.abilities.ragged.Ragged`. None, for an axis or a whole shape, leaves it to the data.
+with `workflow.data.abilities.ragged.Ragged`. None, for an axis or a whole shape, leaves it to the
+data.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
     /news        ?since=EVENT          status, and the events after EVENT
     /csv         ?name=&from=&to=      every point of a chart, as a file
     /chart       ?name=&width=&from=&to=&mean=   the curves of one chart, reduced to `width` pixels
-    /runs        ?runs=0,2             the table of several runs; see workflow/monitor/page/comparison.py
+    /runs        ?runs=0,2             the table of several runs; see comparison.py
     /metrics     for Prometheus; see workflow/monitor/prometheus.py
 
 With `x=elapsed` or `x=samples`, charts of training steps and their ranges use that axis.

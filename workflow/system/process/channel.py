@@ -29,14 +29,15 @@ from contextvars import ContextVar
 from typing import Any
 
 import numpy as np
-from numpy.typing import DTypeLike
+from numpy.typing import DTypeLike, NDArray
 
-from workflow.data.types import Array
 from workflow.errors import StreamError
 from workflow.system.memory_files import create_memory_file
 
 IN_PLACE_BYTES = 2**14  # smaller arrays are quick to copy, and readers tend to cache them
 ALIGN = 64  # array alignment in bytes
+Array = NDArray[Any]
+
 # A message is a buffer's descriptor, this header, and the numbers of the buffers that it releases.
 HEADER = struct.Struct("<QQ")  # offset and length of the buffer's table of contents
 MAX_RELEASED = 256  # per message; the next one takes the rest
