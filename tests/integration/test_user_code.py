@@ -55,7 +55,7 @@ def test_batches_of_one_sample_are_recent_or_replayed(tmp_path, inline, monkeypa
     assert run.summary["loss_last"] < run.summary["loss_first"] / 2
     assert run.summary["updates_skipped"] == 0
     if inline:
-        assert {len(b.rows) for b in seen} == {1}
+        assert {len(b.sample_keys) for b in seen} == {1}
         assert 0.3 < np.mean([b.from_now for b in seen]) < 0.8
 
 

@@ -66,7 +66,7 @@ def stored(state):
 
 def assert_same(batches, expected):
     for batch, other in zip(batches, expected, strict=True):
-        assert (batch.sample_keys, list(batch)) == (other.rows, list(other))
+        assert (batch.sample_keys, list(batch)) == (other.sample_keys, list(other))
         for name in batch:
             assert torch.equal(batch[name], other[name])
             assert torch.equal(batch.denormalise(name), other.denormalise(name))

@@ -197,7 +197,7 @@ def run_with_deaths(settings, folder, calls, monkeypatch, burst=1):
     monkeypatch.setattr("workflow.ingest.actors.member_actor.QUICK_S", math.inf)
     if burst == 1:
         use_single_steps(monkeypatch)
-    for module in ("member_actor", "members"):
+    for module in ("actors.member_actor", "scheduling.members"):
         monkeypatch.setattr(f"workflow.ingest.{module}.BURST", burst)
     return Run(load_plan(settings), make_run_folder(folder, ""), inline=True).go()
 

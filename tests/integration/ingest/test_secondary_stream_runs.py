@@ -26,7 +26,7 @@ def learn(run_small, small_yaml):
         config = yaml.safe_load(small_yaml)
         config["source"] = {"name": "khi", "contact": str(contact), **source}
         if partners:
-            config["source"]["partners"] = partners
+            config["source"]["secondary_streams"] = partners
         config["transforms"]["chain"].append(spectrum)
         config["learners"]["count"] = 1  # what is learnt from is of interest here
         return run_small(*more, inline=inline, text=yaml.safe_dump(config), name=name)

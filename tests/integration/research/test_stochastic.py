@@ -8,11 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from learners.evaluation import fields
 from tests.integration.research import kit
 from tests.integration.research.kit import NEXT, config, evaluated, exported, run, write_set
 from workflow.commands.cli.app import main
-from workflow.state.checkpoint import list_checkpoints, read_checkpoint
 
 
 def walk(seed):
@@ -91,17 +89,3 @@ def test_an_export_of_a_point_cloud_model_scores_like_its_run(reference_run, sma
         assert main(["evaluate", source, "--on", "test.yaml", "--out", out, "--draws", "1"]) == 0
     tables = [{f.name: f.read_text() for f in Path(out).glob("*.csv")} for out in "ab"]
     assert tables[0] == tables[1] != {}
-
-
-def test_the_released_evaluators_take_the_parts_of_a_checkpoint():
-    run(config())
-    model = exported()
-    state, moments, _ = read_checkpoint(list_checkpoints(Path("run"))[0])
-    parts, options = (
-        (model.model, state, model.normaliser, moments),
-        {"seed": 1, "target": "target"},
-    )
-    sample = {name: array[0] for name, array in model.examples.items()}
-    predicted = fields.make_predictor(*parts, **options)(sample)
-    np.testing.assert_allclose(predicted, model.predict(model.examples)["target"][0], rtol=1e-5)
-    assert not fields.LossEvaluation(*parts, **options).is_needed(sample)

@@ -382,8 +382,20 @@ def test_the_example_paper_size_has_the_published_sizes():
 
 def test_the_published_design_has_the_published_size():
     """3,699,520 as published, less 4,354 constants that its framework counts as parameters."""
-    released = Path(__file__).parents[2] / "released" / "a2520fc" / "configs" / "paper-size.yaml"
-    model = plugins.build(read_config(released).learners.model, "model")
+    published = {
+        "use": "learners.inversion:SpectrumInversion",
+        "spectra": {"spectrum": 512},
+        "autoencoder": {
+            "encoder": [16, 32, 64, 128, 256, 608],
+            "heads": [544],
+            "latent": 544,
+            "decoder": {"channels": [16, 8]},
+            "points": 4096,
+        },
+        "flow": {"use": "learners.flows:Joint", "blocks": 4, "hidden": 256},
+        "posterior_weight": 0,
+    }
+    model = plugins.build(published, "model")
     network = model.build()
     assert sum(p.numel() for p in network.parameters()) == 3_695_166
     constants = sum(b.numel() for b in network.buffers())

@@ -105,7 +105,7 @@ def test_the_receipt_says_what_was_done():
     assert set(receipt["loss"]) == {"total", "distance", "kl"}
     assert np.isclose(receipt["norm"], np.linalg.norm(offer.values.astype(np.float64)))
     assert offer.values.dtype == np.float32
-    assert offer.rows == batch(2).rows
+    assert offer.sample_keys == batch(2).sample_keys
 
 
 def test_the_offer_is_the_derivative_of_the_loss():

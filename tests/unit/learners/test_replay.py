@@ -210,7 +210,7 @@ def test_a_batch_is_a_pure_function_of_seed_step_and_contents():
     for step in (3, 4, 3):
         (m, a), (n, b) = one.batch(step, {}), other.batch(step, {})
         assert m == n
-        assert (a.rows, a.seed, a.digest) == (b.rows, b.seed, b.digest)
+        assert (a.sample_keys, a.seed, a.digest) == (b.sample_keys, b.seed, b.digest)
         assert a.arrays["particles"].tobytes() == b.arrays["particles"].tobytes()
 
 

@@ -11,7 +11,7 @@ ACTOR = ActorHandle(name="learner-0", kind="learner", engine=None, host="here")
 
 
 def call_of(method):
-    return ActorFuture(node=ACTOR, method=method, payloads=())
+    return ActorFuture(node=ACTOR, method=method, reference=None, payloads=())
 
 
 @pytest.mark.parametrize(("once_begun", "killed_s"), [(False, 6), (True, 100 + 20 + 4)])

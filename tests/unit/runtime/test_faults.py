@@ -27,7 +27,7 @@ def strike(tmp_path, pids, *planned, steps=5):
 
 
 def test_who_is_due_is_struck_once(tmp_path, sleeper):
-    told = strike(tmp_path, {"a": sleeper.pid}, {"at_step": 5, "node": "a"})
+    told = strike(tmp_path, {"a": sleeper.pid}, {"at_step": 5, "actor": "a"})
     assert told == [("fault/inject", "a", None)]
     assert sleeper.wait(10) == -9
 
@@ -37,7 +37,7 @@ def test_who_has_ended_before_is_told_and_the_others_are_struck(tmp_path, sleepe
     gone.wait()
     with pytest.raises(ProcessLookupError):
         os.kill(gone.pid, 0)
-    planned = [{"at_step": 4, "node": "gone"}, {"at_step": 5, "node": "a"}]
+    planned = [{"at_step": 4, "actor": "gone"}, {"at_step": 5, "actor": "a"}]
     told = strike(tmp_path, {"gone": gone.pid, "a": sleeper.pid}, *planned)
     assert told == [
         ("fault/missed", "gone", "the process had already exited"),
@@ -47,7 +47,7 @@ def test_who_has_ended_before_is_told_and_the_others_are_struck(tmp_path, sleepe
 
 
 def test_what_never_came_is_told_at_the_end(tmp_path):
-    planned = [{"at_step": 9, "node": "late"}, {"at_step": 1, "node": "nobody"}]
+    planned = [{"at_step": 9, "actor": "late"}, {"at_step": 1, "actor": "nobody"}]
     told = strike(tmp_path, {"late": os.getpid()}, *planned)
     assert [(event, node) for event, node, _ in told] == [
         ("fault/missed", "late"),

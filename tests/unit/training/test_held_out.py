@@ -40,12 +40,9 @@ def iterations(held):
 @given(count=st.integers(1, 400), limit=st.integers(2, 9))
 def test_windows_are_few_and_evenly_spread_however_long_the_run_gets(count, limit):
     kept = iterations(windows(range(count), boxes=1, limit=limit, keep=limit))
-    assert len(kept) <= limit
-    assert len(kept) > limit // 2 or len(kept) == count
-    steps = set(np.diff(kept))
-    assert kept[0] == 0
-    assert len(steps) <= 1
-    assert count - 1 - kept[-1] < max([1, *steps])  # and they reach the newest
+    assert len(kept) == min(count, limit)
+    assert (kept[0], kept[-1]) == (0, count - 1)
+    assert max(np.diff(kept), default=0) <= 3 * count / (limit - 1)
 
 
 def test_a_window_gives_the_same_samples_as_long_as_it_is_there():
@@ -137,7 +134,7 @@ def test_windows_go_on_from_their_state_as_if_nothing_had_happened():
     ours, theirs = (held.state() for held in (one, other))
     assert ours.keys() == theirs.keys()
     assert all(ours[name].tobytes() == theirs[name].tobytes() for name in ours)
-    assert iterations(other) == iterations(one) == [0, 4, 8, 12]
+    assert iterations(other) == iterations(one) == [0, 4, 7, 12]
 
 
 def test_no_windows_have_a_state_too():

@@ -151,9 +151,9 @@ class DataContract:
         """
         try:
             stored = current_contract(facts)
-            if stored.pop("version") > VERSION:
+            if stored["version"] > VERSION:
                 raise CheckpointError("The description of the model's data needs a newer Billow.")
-            return cls.from_values(stored)
+            return cls.from_values({own.name: stored[own.name] for own in fields(cls)})
         except (AttributeError, KeyError, TypeError) as e:
             raise CheckpointError(f"The description of the model's data is damaged: {e!r}.") from e
 

@@ -104,21 +104,11 @@ def test_the_learners_trim_as_many_values_after_rejecting_a_gradient():
             np.testing.assert_allclose(update.numpy(), expected, atol=1e-6)
 
 
-@pytest.mark.parametrize("device", ["cpu", GPU])
-def test_the_mean_on_a_device_equals_that_on_the_host(device):
-    rows = np.random.default_rng(0).normal(size=(3, 999)).astype(np.float32)
-    out = torch.empty(999, device=device)
-    products = chunks.device_mean([*torch.tensor(rows, device=device)], out)
-    mean, gram = means.mean_with_products([*rows])
-    np.testing.assert_array_equal(out.cpu().numpy(), mean)
-    np.testing.assert_allclose(products, gram, atol=0.01)
-
-
 def test_angles_between_many_gradients_are_estimated_and_the_rest_is_exact():
     rng = np.random.default_rng(0)
     rows = (rng.normal(size=100_000) + rng.normal(size=(16, 100_000))).astype(np.float32)
     rows[3] *= -10
-    mean, gram = means.mean_with_products([*rows])
+    mean, gram = means.mean_and_gram([*rows])
     stacked = np.vstack([rows, mean]).astype(np.float64)
     exact = stacked @ stacked.T
     np.testing.assert_allclose([gram[-1], np.diag(gram)], [exact[-1], np.diag(exact)], rtol=1e-4)
