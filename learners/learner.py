@@ -27,7 +27,6 @@ from learners.data.prefetch import PrefetchedBatch
 from learners.networks import loss_terms, read_numbers, seeded_rng, size_limit, update_seed
 from learners.protocols import DecaysWeights, Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
-from learners.reducers.replica import find_by_digest
 from learners.replica.attack_hooks import AttackHooks
 from learners.replica.model_replica import SKIPPED as SKIPPED
 from learners.replica.rounding_trial import digest_after_trial
@@ -357,25 +356,18 @@ class TorchLearner(ValidatingReplica):
         ballot = {**metrics, **self.basis(), "data": data, "busy_s": time.perf_counter() - began}
         return ballot, gradient
 
-    def apply(self, update: Update | Sequence[Update], digest: str = "") -> Mapping[str, Any]:
+    def apply(self, update: Update) -> Mapping[str, Any]:
         """Apply an aggregated update at most once.
 
         Nothing changes if the update has no values, or if this or a later step was already applied.
-
-        Args:
-            update: An update, or candidates from untrusted reducer replicas.
-            digest: Selects the first candidate with this digest.
 
         Returns:
             Metrics: learner, step, applied, digest (of the weights), lr and busy_s.
 
         Raises:
-            DataError: The values are non-finite or have the wrong size, or no candidate matches.
-                The weights are unchanged.
+            DataError: The values are non-finite or have the wrong size. The weights are unchanged.
         """
         began = time.perf_counter()
-        if not isinstance(update, Update):
-            update = find_by_digest(update, digest)
         if update.values is None or update.step <= self.last_step:
             return self._update_metrics(update.step, began, applied=False)
         self.step(update.step, self._checked(update.values, update.step))

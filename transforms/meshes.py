@@ -36,21 +36,14 @@ def components(frame: Frame, records: Sequence[str]) -> list[str]:
     return paths
 
 
-def channels(frame: Frame, path: str, *, exact: bool = False) -> Array:
-    """Return a component in SI units as float32 (channels, *grid), or float64 if `exact` needs it.
-
-    Axes before those of the grid, such as azimuthal modes, become channels. A complex component
-    gives its real part, then its imaginary part.
-    """
-    return _converted([_part(frame, path)], exact=exact)
-
-
 def stack(frame: Frame, records: Sequence[str], *, exact: bool = False) -> Array:
-    """Return a new array (channels, *grid) of the records; ConfigError if their grids differ."""
-    return _converted(parts(frame, records), exact=exact)
+    """Return a new array (channels, *grid) of the records; ConfigError if their grids differ.
 
-
-def _converted(found: Sequence[Part], *, exact: bool) -> Array:
+    It is in SI units and float32, or float64 if `exact` needs it. Axes before those of the grid,
+    such as azimuthal modes, become channels. A complex component gives its real part, then its
+    imaginary part.
+    """
+    found = parts(frame, records)
     return _joined(found, np.float64 if exact and not all(map(_is_single, found)) else np.float32)
 
 

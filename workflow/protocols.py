@@ -16,17 +16,6 @@ from workflow.data.types import (
     Update,
 )
 
-# ---------------------------------------------------------------- sources
-
-
-# ---------------------------------------------------------------- streams
-
-
-# ---------------------------------------------------------------- frames -> samples
-
-
-# ---------------------------------------------------------------- training
-
 
 class ReplayShard(Protocol):
     """Serves one micro-batch per training step from recent samples and a reservoir."""

@@ -7,13 +7,19 @@ minutes for all), and then replaces the shipped table and classifier.
 
 from __future__ import annotations
 
+import json
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
+import numpy as np
+
 from workflow.commands.drill.session import DrillOptions, run_drill
-from workflow.commands.drill.table import TABLE, read_drill, save_table, train
+from workflow.commands.drill.table import TABLE, Recording, read_drill, train
 from workflow.config.loader import Config, load_config
-from workflow.monitor.diagnosis.models import DATA, save_classifier
+from workflow.data.types import Array
+from workflow.monitor.diagnosis.models import DATA, LAYOUT, save_classifier
+from workflow.monitor.diagnosis.window import STEPS
 
 BASE = {
     "source": {
@@ -71,6 +77,31 @@ def workload(name: str, *overrides: str) -> tuple[Config, int]:
     """Return a workload's config and its number of hosts."""
     hosts, own = WORKLOADS[name]
     return load_config({**BASE, "name": name}, *own, *overrides), hosts
+
+
+def save_table(recordings: Sequence[Recording], file: Path) -> None:
+    """Write the NumPy archive that `load_table` reads, with one byte per level."""
+    windows = [window for recording in recordings for window in recording.windows]
+    index = [
+        (
+            recording.name,
+            recording.faults,
+            [(w.t, w.names, len(w.pairs)) for w in recording.windows],
+        )
+        for recording in recordings
+    ]
+
+    def columns(levels: Sequence[Array]) -> Array:
+        return np.asfortranarray(STEPS * np.vstack(levels), np.uint8)  # compresses better
+
+    np.savez_compressed(
+        file,
+        about=np.frombuffer(json.dumps(LAYOUT | {"recordings": index}).encode(), np.uint8),
+        nodes=columns([w.nodes for w in windows]),
+        switch=columns([levels for recording in recordings for levels in recording.switch]),
+        edges=columns([w.edges for w in windows]),
+        pairs=np.vstack([w.pairs for w in windows]).astype(np.uint16),
+    )
 
 
 def record(folder: Path) -> None:

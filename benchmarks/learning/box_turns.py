@@ -23,7 +23,7 @@ from workflow.config.examples import EXAMPLES_FOLDER
 from workflow.data.types import Array, Frame, Sample
 from workflow.driver.launch import load_plan
 from workflow.ingest import chain as chains
-from workflow.ingest.local.offline import read_frames
+from workflow.ingest.local.offline import Selection, each_frame, read_iterations
 from workflow.system.processes import PYTHON
 
 BILLOW = (*PYTHON, "-m", "billow")
@@ -48,7 +48,9 @@ def validation_boxes(config: dict[str, Any]) -> Array:
     """Return the samples (boxes, points, features) of the outputs that a run holds out."""
     plan = load_plan(config)
     every = plan.config.validation.every
-    frames = read_frames([Path(config["source"]["contact"])], plan.chain, plan.config.source.tiles)
+    paths = [Path(config["source"]["contact"])]
+    selection = Selection(plan.chain, plan.config.source.tiles)
+    frames = each_frame(read_iterations(paths, selection, name="recording"))
     samples = [
         chains.run(plan.chain, frame, seed=0)
         for frame in frames

@@ -31,7 +31,7 @@ from benchmarks.common.rows import row, show, timed
 from billow import load_run
 from workflow.monitor.terminal import LiveView
 from workflow.state.journal import FOLDER, HOLD_S, THREAD, Event, Journal, encode
-from workflow.state.journal_reader import tail
+from workflow.state.journal_reader import JournalTail
 
 RATE = 1000  # events per second
 BY_HAND = 1_000_000  # events that the other way is tried on; with ten times as many memory ends
@@ -106,7 +106,7 @@ def _write_by_hand(file: TextIO, events: list[Event]) -> None:
 def followed(folder: Path, seconds: float) -> Iterator[dict[str, Any]]:
     """Share of the time that a terminal view takes for what was written. [%]"""
     began = time.thread_time()
-    new, view = tail(folder).new(), LiveView(folder)
+    new, view = JournalTail(folder).new(), LiveView(folder)
     view.take(new)
     shown = time.thread_time()
     yield row("reread for the terminal display", "% of time", 100 * (shown - began) / seconds)

@@ -56,15 +56,3 @@ class LegendreMemory(nn.Module):
         """
         ago = self.response[: signal.shape[1]].flip(0)
         return torch.einsum("rsf,so->rfo", signal, ago)
-
-    def all(self, signal: Tensor) -> Tensor:
-        """Return the memory after each step, (batch, steps, features, order)."""
-        steps = signal.shape[1]
-        length = 2 * steps  # zero padding prevents circular wrap-around
-        spectra = (
-            torch.fft.rfft(signal, length, dim=1),
-            torch.fft.rfft(self.response[:steps], length, dim=0),
-        )
-        product = torch.einsum("rsf,so->rsfo", *spectra)
-        memories: Tensor = torch.fft.irfft(product, length, dim=1)[:, :steps]
-        return memories

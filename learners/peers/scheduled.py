@@ -20,7 +20,7 @@ from torch import Tensor
 
 from learners.peers.agreement import AllGather, confirm, own_losses, quorum_reason
 from learners.peers.reduction import Compute, Reduction
-from learners.peers.transport import ExchangeFailed, Exchanges, Transport, complete, exchange_into
+from learners.peers.transport import Exchanges, Transport, exchange_into
 from learners.reducers.compression import SparseChunk, add_chunks, sparsify, split_chunks, to_dense
 from learners.reducers.mixing import euclidean_norm
 from workflow.averaging.blocks import Block, Claim, ClaimKind, Contribution, StepReport, Summand
@@ -139,21 +139,6 @@ class ScheduledAllReduce(Reduction):
     def _norm(self, values: Array) -> float:
         end = len(values) - self.checker.buffers
         return euclidean_norm(values[:end]) if np.isfinite(values[end:]).all() else math.nan
-
-    def mean(
-        self,
-        step: int,
-        inputs: Sequence[Contribution],
-        own: Mapping[str, Tensor],
-        carried: dict[str, Any],
-        report: StepReport,
-    ) -> Tensor:
-        """Like `run`, blocking. Raises ExchangeFailed if no gradient is finite."""
-        block = Block(number=0, steps={step: inputs}, aggregators=(), replicas=1, timeout_s=0)
-        update = complete(self.run(block, step, own, carried, report))
-        if update is None:
-            raise ExchangeFailed(report.skipped)
-        return update
 
     # ------------------------------------------------------------ before and after the schedule
 

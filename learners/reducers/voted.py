@@ -57,14 +57,6 @@ class VotedReducer:
         metadata, update = self._reducer.reduce(step, parts, sorted(voted), rule=rule)
         return {**metadata, "forged": [], "unverified": sorted(unverified)}, update
 
-    def observe(self, step: int, names: Sequence[str], gram: Array) -> dict[str, Any]:
-        """Like `Reducer.observe`, for a step whose votes were unanimous."""
-        return {**self._reducer.observe(step, names, gram), "forged": [], "unverified": []}
-
-    def distances(self, gradients: Sequence[Gradient]) -> Array:
-        """See `distances`."""
-        return distances(gradients)
-
     def state(self) -> Mapping[str, Array]:
         """Return the state to checkpoint."""
         return self._reducer.state()

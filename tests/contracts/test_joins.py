@@ -7,11 +7,11 @@ import openpmd_api
 import pytest
 
 import billow
+from tests.support.sources.recordings import read_frames
 from workflow.config.loader import load_config
 from workflow.data.types import Frame
 from workflow.driver.planning.plan import plan
 from workflow.ingest import chain as chains
-from workflow.ingest.local.offline import read_frames
 
 pytestmark = pytest.mark.medium
 STEPS = range(6)

@@ -20,6 +20,7 @@ import yaml
 import billow
 from tests.support import picongpu_kit as kit
 from tests.support.runs import run_in
+from tests.support.sources.recordings import read_frames
 from workflow.commands.cli.app import main
 from workflow.commands.jobs.settings import SlurmSettings
 from workflow.commands.suggestion import readers, suggest_inversion
@@ -35,7 +36,7 @@ from workflow.ingest.ensemble import joined_feed
 from workflow.ingest.ensemble.feeds import Output, open_layout
 from workflow.ingest.ensemble.joined_feed import finished_feed
 from workflow.ingest.local.detectors import Detectors
-from workflow.ingest.local.offline import Selection, find_generations, read_frames, read_iterations
+from workflow.ingest.local.offline import Selection, find_generations, read_iterations
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.scheduling.in_flight import PARTIAL
 from workflow.streams import open_reader

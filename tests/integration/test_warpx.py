@@ -12,11 +12,11 @@ import pytest
 import billow
 from tests.support.command_line import started
 from tests.support.sources.foreign_series import LIGHT, MASS
+from tests.support.sources.recordings import read_frames
 from workflow.commands.suggestion.inventory import take_inventory
 from workflow.commands.suggestion.suggest import suggest_config
 from workflow.driver.launch import load_plan
 from workflow.ingest import chain as chains
-from workflow.ingest.local.offline import read_frames
 
 WARPX = os.environ.get("BILLOW_WARPX") or shutil.which("warpx.2d")
 DECK = Path(billow.__file__).parents[1] / "examples/warpx/inputs"

@@ -1,8 +1,8 @@
 """All-reduce plans: schedules of transfers after which every member has the sum of all vectors.
 
 Vectors are split into chunks (`pieces`). The hops of a round are concurrent and send what their
-source held at the start of the round. A plan contains only cell numbers, so it can sum arrays or
-submit actor calls (`execute_plan`), or be analysed (`estimate_seconds`, `traffic`).
+source held at the start of the round. A plan contains only cell numbers, so it can be run
+(`after_round`) or analysed (`estimate_seconds`, `traffic`).
 """
 
 from __future__ import annotations
@@ -70,28 +70,6 @@ class LinkCosts:
     def seconds(self, link: tuple[int, int], size: float) -> float:
         """Return the time to send `size` bytes over a link."""
         return self.latency_s + size / self.bytes_per_s * self.slower.get(link, 1.0)
-
-
-def execute_plan(
-    plan: AllReducePlan,
-    held: Mapping[int, Sequence[Value]],
-    add: Callable[[int, Sequence[Value]], Value],
-) -> dict[int, list[Value]]:
-    """Run a plan and return the final chunks of each member.
-
-    Args:
-        plan: The schedule to run.
-        held: The initial chunks of each member.
-        add: `add(cell, values)` returns the sum of the values, computed on that cell.
-    """
-    now = {cell: list(held[cell]) for cell in plan.members}
-    for hops in plan.rounds:
-        arriving: dict[int, dict[Hop, Value]] = defaultdict(dict)
-        for hop in hops:
-            arriving[hop.way[-1]][hop] = now[hop.way[0]][hop.piece]
-        for cell, arrived in arriving.items():
-            now[cell] = after_round(cell, now[cell], arrived, add)
-    return now
 
 
 def after_round(

@@ -269,10 +269,6 @@ class BaseRun(ABC):
         """The name of the signal that requested a stop, or an empty string."""
         return self._stop.name
 
-    @stop_asked.setter
-    def stop_asked(self, name: str) -> None:
-        self._stop.name = name
-
     def fail(self, reason: str) -> None:
         """Mark the run as failed, keeping the reason of an earlier failure."""
         log.error("%s", reason, extra=UNLISTED)

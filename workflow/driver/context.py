@@ -46,7 +46,6 @@ class DataContext(Protocol):
     status: str
     reason: str
     kind: str  # the class of the error, or the config key of the limit, that ended it
-    stop_asked: str
     journal: Journal
     ledger: Ledger
     executor: Executor
@@ -60,6 +59,9 @@ class DataContext(Protocol):
     digests: dict[str, str]
     peaks: dict[str, int]
     damaged_frames: int  # files that were missing or damaged in the checkpoints it resumed from
+
+    @property
+    def stop_asked(self) -> str: ...
 
     @property
     def meter(self) -> Meter: ...

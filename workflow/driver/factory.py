@@ -183,9 +183,8 @@ class ActorFactory:
 
     def reducer(self, name: str) -> tuple[ActorHandle, ActorFuture]:
         plan = self._plan
-        use = plan.reducer if self._config.reducer.use else None
         arguments = {"rule": plan.rule, "quorum": plan.configured_quorum}
-        return self._worker(name, "reducer", use, arguments, plan.reducer_attacks)
+        return self._worker(name, "reducer", plan.reducer, arguments, plan.reducer_attacks)
 
     def _worker(
         self,

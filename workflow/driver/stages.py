@@ -16,8 +16,6 @@ from workflow.training.planners.pipeline import PipelinePlanner
 from workflow.training.replay.batch_scheduler import BatchScheduler
 from workflow.training.stage_group import EVALUATOR, EvaluatorGroup, StageStates
 
-WHERE = "learners.stages"
-
 
 def build_pipeline(
     driver: DriverContext, plan: Plan, feed: BatchScheduler, *, inline: bool

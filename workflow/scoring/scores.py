@@ -94,11 +94,9 @@ def _normal_quantiles(levels: int) -> Array:
     return np.array([NormalDist().inv_cdf((i + 0.5) / levels) for i in range(levels)])
 
 
-def nearest(candidates: Array, query: Array, *, excluded: int | None = None) -> int:
+def nearest(candidates: Array, query: Array) -> int:
     """Return the index of the candidate (candidates, features) closest to a query (features,)."""
     distances = np.square(candidates - query).sum(axis=1)
-    if excluded is not None:
-        distances[excluded] = np.inf
     return int(distances.argmin())
 
 

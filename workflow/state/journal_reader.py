@@ -171,11 +171,6 @@ def journal_sizes(folder: Path) -> dict[str, int]:
     return {file.name: file.stat().st_size for file in journal_files(folder)}
 
 
-def tail(folder: Path) -> JournalTail:
-    """Start following a run's journal. The folder may still be empty."""
-    return JournalTail(folder)
-
-
 def sample_events(folder: Path, *, places: int = 512, size: int = 2**15) -> list[Event]:
     """Sample events from evenly spaced offsets and the end of each file, in time order."""
     events: list[Event] = []

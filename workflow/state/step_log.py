@@ -26,10 +26,6 @@ class StepLog:
         heard = self.updates[step]["heard"] if step in self.updates else ()
         return {name: self.parts[step][name] for name in sorted(heard) if name in self.parts[step]}
 
-    def expected(self, step: int) -> list[str]:
-        """Return the learners that were assigned a micro-batch."""
-        return sorted({*self.updates[step]["heard"], *self.updates[step]["missing"]})
-
 
 def read_step_log(folder: Path) -> StepLog:
     """Read a run folder's step log. Learners share one digest, so the last report is used."""

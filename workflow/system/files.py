@@ -66,9 +66,7 @@ def make_log_private(descriptor: int) -> None:
             make_private(descriptor)
 
 
-def save_arrays(
-    arrays: Mapping[str, NDArray[Any]], file: Path, metadata: Mapping[str, str] | None = None
-) -> None:
+def save_arrays(arrays: Mapping[str, NDArray[Any]], file: Path) -> None:
     """Write a safetensors file with permissions that follow the umask.
 
     The library alone would make the file private to its owner.
@@ -78,5 +76,5 @@ def save_arrays(
     """
     file.touch()
     mode = file.stat().st_mode
-    save_file(dict(arrays), file, metadata=None if metadata is None else dict(metadata))
+    save_file(dict(arrays), file)
     file.chmod(mode)

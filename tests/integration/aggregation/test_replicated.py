@@ -2,9 +2,7 @@
 
 import pytest
 
-from learners.reducers.replica import digest_of_update, find_by_digest
-from workflow.data.types import Update
-from workflow.errors import ConfigError, DataError, QuorumError
+from workflow.errors import ConfigError, QuorumError
 
 SHORT = "source.producer.last_step=30"
 FLIP = "{use: 'learners.attacks:SignFlip', scale: 10}"
@@ -120,16 +118,6 @@ def test_more_liars_than_it_can_stand_end_the_run_in_words(run_small):
     assert run.summary["status"] == "failed"
     assert QuorumError.__name__ in run.summary["reason"]
     assert "fewer than 2 reducers computed the same update" in run.summary["reason"]
-
-
-def test_an_update_unlike_its_digest_is_not_taken():
-    def update(value, reason=""):
-        return Update(step=1, values=value, heard=(), missing=(), suspects={}, reason=reason)
-
-    nothing = update(None, "quorum")
-    assert find_by_digest([update(None), nothing], digest_of_update(nothing)) is nothing
-    with pytest.raises(DataError, match="None of the 1 updates"):
-        find_by_digest([update(None)], digest_of_update(nothing))
 
 
 @pytest.mark.parametrize(

@@ -95,8 +95,8 @@ def test_a_full_disk_fails_the_run(command, monkeypatch, tmp_path, full, cause):
 class Diverging(TorchLearner):
     """The weights of learner-0 are corrupted at step 3."""
 
-    def apply(self, update, digest=""):
-        result = super().apply(update, digest)
+    def apply(self, update):
+        result = super().apply(update)
         if (self.name, update.step) != ("learner-0", 3):
             return result
         state = {n: a * 2 if n.startswith("weights/") else a for n, a in self.state().items()}

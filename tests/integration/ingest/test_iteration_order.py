@@ -11,8 +11,8 @@ import billow
 from producers.recording import Recording
 from tests.support.sources import foreign_series
 from tests.support.sources.foreign_series import BOXES, config_for, write_series
+from tests.support.sources.recordings import read_frames
 from workflow.driver.launch import load_plan
-from workflow.ingest.local.offline import read_frames
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
 
 SHUFFLED = [10, 20, 40, 30, 50, 90, 60, 70, 80]

@@ -6,11 +6,11 @@ import numpy as np
 import openpmd_api
 import pytest
 
+from tests.support.sources.recordings import read_frames
 from workflow import streams
 from workflow.data.tiles import tiled
 from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
 from workflow.ingest.ensemble.joined_feed import finished_feed
-from workflow.ingest.local.offline import read_frames
 from workflow.streams.openpmd.iteration import MainOutput, open_layout
 from workflow.streams.openpmd.labels import decode_secondary
 from workflow.streams.openpmd.step import StreamWarnings

@@ -9,6 +9,7 @@ import openpmd_api as io
 import pytest
 
 from tests.support import stream_kit as kit
+from tests.support.sources.recordings import read_frames
 from transforms.columns import Columns
 from transforms.normalise import RunningNormaliser
 from transforms.phase_space import PhaseSpace
@@ -19,7 +20,6 @@ from workflow.data.tiles import tiled
 from workflow.errors import DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.transform_actor import TransformActor
-from workflow.ingest.local.offline import read_frames
 from workflow.ingest.messages import TransformRequest
 from workflow.streams.memory import MemoryStream
 from workflow.streams.openpmd.layout import build_layout

@@ -168,9 +168,9 @@ class OwnUpdates(TorchLearner):
     def weight_of_step(step):
         return 1.0 if step % 2 else None
 
-    def apply(self, update, digest=""):
+    def apply(self, update):
         return (
-            super().apply(update, digest)
+            super().apply(update)
             if update.step % 2
             else {"step": update.step, "digest": self.digest()}
         )

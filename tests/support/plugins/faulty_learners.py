@@ -73,8 +73,8 @@ class Cheating(Unlike):
 class Drifting(Unlike):
     """The optimizer's step differs between such machines, too."""
 
-    def apply(self, update: Any, digest: str = "") -> Mapping[str, Any]:
-        self._learner.apply(update, digest)
+    def apply(self, update: Any) -> Mapping[str, Any]:
+        self._learner.apply(update)
         state = {name: array.copy() for name, array in self._learner.state().items()}
         for name in state:
             if name.startswith("weights/"):

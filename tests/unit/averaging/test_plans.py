@@ -6,6 +6,7 @@ Vectors of powers of two make the sum a list of those that are in it.
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from functools import cache
 from itertools import product
 
@@ -23,7 +24,7 @@ from workflow.averaging.grid import (
     regroup,
 )
 from workflow.averaging.mesh import LINKS, SIZE, mesh
-from workflow.averaging.plans import LinkCosts, estimate_seconds, execute_plan, ring, traffic
+from workflow.averaging.plans import LinkCosts, after_round, estimate_seconds, ring, traffic
 from workflow.errors import ConfigError
 
 CHOICES = [Direct(), Ring(), Grid(), Grid(dimensions=3), Cheapest()]
@@ -32,7 +33,13 @@ CHOICES = [Direct(), Ring(), Grid(), Grid(dimensions=3), Cheapest()]
 def sums(plan):
     """By member: the distinct sums that its pieces have."""
     held = {cell: [1 << cell] * plan.pieces for cell in plan.members}
-    return {cell: set(s) for cell, s in execute_plan(plan, held, lambda _, v: sum(v)).items()}
+    for hops in plan.rounds:
+        arriving = defaultdict(dict)
+        for hop in hops:
+            arriving[hop.way[-1]][hop] = held[hop.way[0]][hop.piece]
+        for cell, arrived in arriving.items():
+            held[cell] = after_round(cell, held[cell], arrived, lambda _, values: sum(values))
+    return {cell: set(pieces) for cell, pieces in held.items()}
 
 
 def counts_once(plan):

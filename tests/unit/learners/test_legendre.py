@@ -25,10 +25,9 @@ def step_by_step(given, order, window):
 
 
 @pytest.mark.parametrize(("order", "window"), [(1, 1), (4, 16), (16, 64), (12, 200)])
-def test_the_stream_the_convolution_and_its_end_agree(order, window):
+def test_the_stream_and_the_convolution_agree(order, window):
     memory, given = LegendreMemory(order=order, window=window), signal(steps=window)
     streamed = step_by_step(given, order, window)
-    torch.testing.assert_close(memory.all(given), streamed, rtol=0, atol=3e-6)
     torch.testing.assert_close(memory(given), streamed[:, -1], rtol=0, atol=3e-6)
 
 

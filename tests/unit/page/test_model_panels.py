@@ -13,7 +13,7 @@ from workflow.monitor.previews.field_previews import PANELS, field_previews
 from workflow.monitor.snapshot_folder import Snapshot, SnapshotFolder
 from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.state.journal import encode
-from workflow.state.journal_reader import tail
+from workflow.state.journal_reader import JournalTail
 
 
 @pytest.fixture
@@ -66,8 +66,8 @@ def test_a_volume_shows_its_middle_planes(page):
 def test_a_line_shows_curves_and_survives_the_cache(page, tmp_path):
     preview(page, np.array([1.0, 2, 3]), np.array([1.5, np.nan, 2]), name="=u")
     snapshots = SnapshotFolder(tmp_path, CHARTS_FORMAT)
-    snapshots.save(Snapshot(page.overview, page), tail(tmp_path))
-    error = drawn(snapshots.load(tail(tmp_path)).charts, "fields/=u error")
+    snapshots.save(Snapshot(page.overview, page), JournalTail(tmp_path))
+    error = drawn(snapshots.load(JournalTail(tmp_path)).charts, "fields/=u error")
     assert (error["curves"][0]["x"], error["curves"][0]["y"]) == ([0, 2], [0.5, -1])
     assert "NOT FINITE" in error["caption"]
     assert ",=u" not in page.charts["fields/=u error"].table(0, 9)

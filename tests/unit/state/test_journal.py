@@ -19,7 +19,7 @@ import pytest
 from workflow.data.types import Key, StreamState
 from workflow.errors import DataError
 from workflow.state.journal import Journal, encode, number, read_journal
-from workflow.state.journal_reader import JournalTail, tail
+from workflow.state.journal_reader import JournalTail
 
 
 def lines_of(path):
@@ -284,7 +284,7 @@ def test_writing_to_a_closed_journal_is_an_error(tmp_path):
 
 
 def test_a_follower_sees_each_event_once_and_new_files_too(tmp_path):
-    follower = tail(tmp_path)
+    follower = JournalTail(tmp_path)
     assert follower.new() == []
     with journal_in(tmp_path, "a") as a:
         a.write("x/y", value=1)

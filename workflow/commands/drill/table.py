@@ -19,7 +19,7 @@ from workflow.errors import DataError
 from workflow.monitor.diagnosis.features import FACT_S, SNAPSHOTS, Featurizer
 from workflow.monitor.diagnosis.forest import Forest
 from workflow.monitor.diagnosis.kinds import CLASSES, KINDS
-from workflow.monitor.diagnosis.models import DATA, LAYOUT
+from workflow.monitor.diagnosis.models import DATA
 from workflow.monitor.diagnosis.rocknet import RockNet
 from workflow.monitor.diagnosis.rocknet_training import train_rocknet
 from workflow.monitor.diagnosis.store import TelemetryReader
@@ -89,31 +89,6 @@ def train(recordings: Sequence[Recording], backend: str = "forest") -> Forest | 
     windows = [window for recording in recordings for window in recording.windows]
     labels = [r.labels(w) for r in recordings for w in r.windows]
     return train_rocknet(windows, labels) if backend == "rocknet" else Forest.fit(windows, labels)
-
-
-def save_table(recordings: Sequence[Recording], file: Path) -> None:
-    """Write recordings to a NumPy archive, with one byte per level."""
-    windows = [window for recording in recordings for window in recording.windows]
-    index = [
-        (
-            recording.name,
-            recording.faults,
-            [(w.t, w.names, len(w.pairs)) for w in recording.windows],
-        )
-        for recording in recordings
-    ]
-
-    def columns(levels: Sequence[Array]) -> Array:
-        return np.asfortranarray(STEPS * np.vstack(levels), np.uint8)  # compresses better
-
-    np.savez_compressed(
-        file,
-        about=np.frombuffer(json.dumps(LAYOUT | {"recordings": index}).encode(), np.uint8),
-        nodes=columns([w.nodes for w in windows]),
-        switch=columns([levels for recording in recordings for levels in recording.switch]),
-        edges=columns([w.edges for w in windows]),
-        pairs=np.vstack([w.pairs for w in windows]).astype(np.uint16),
-    )
 
 
 def load_table(file: Path = TABLE) -> list[Recording]:

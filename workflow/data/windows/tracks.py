@@ -109,11 +109,6 @@ class TimeWindows:
         self._warned: set[str] = set()  # shared with snapshots
 
     @property
-    def period(self) -> Instant | None:
-        """The interval between outputs, if it is known."""
-        return self.step.known
-
-    @property
     def extremes(self) -> Mapping[str, tuple[float, float]]:
         """The lowest and highest accepted value of each component."""
         return self._ranges

@@ -50,7 +50,7 @@ from workflow.driver.planning.chain_defaults import (
 )
 from workflow.driver.planning.pretrained import adapt_to_pretrained
 from workflow.driver.planning.recipe import with_learning_rate, with_threads
-from workflow.driver.planning.rules import RULES, build_rule, check_rule
+from workflow.driver.planning.rules import build_rule, check_rule
 from workflow.driver.planning.run_length import RunLength, estimate_length, with_step_limit
 from workflow.driver.planning.schedule_length import LENGTHS, declared_length, with_schedule_length
 from workflow.driver.planning.source_schema import SourceSchema, infer_source_schema
@@ -121,7 +121,7 @@ class Plan:
     evict: Any
     shard: Any  # classes
     learner: Any
-    reducer: Any
+    reducer: Any  # None without `reducer.use`
     boxes: int | None  # of an iteration, if known before the start
     records: tuple[str, ...] | None  # of the stream, if known before the start
     moments: Mapping[str, Array] = field(default_factory=dict)  # to start from
@@ -338,7 +338,7 @@ def _plan(config: Config) -> Plan:
     check_rule(rule, config.gradients)
     averaging = _averaging(config, rule)
     check_topology(config, rule, averaging)
-    reducer = plugins.load(config.reducer.use or _reducer(config), "reducer.use")
+    reducer = plugins.load(config.reducer.use, "reducer.use") if config.reducer.use else None
     check_sharded_reducer(config, reducer, rule, averaging)
     redundancy = _redundancy(config)
     built = Plan(
@@ -480,10 +480,6 @@ def _compression(config: Config, rule: Rule) -> Compression | None:
 def _works_on_sums(rule: Rule) -> bool:
     """Return whether a rule can be computed from partial sums of gradients."""
     return RuleTraits.of(rule).of_sums
-
-
-def _reducer(config: Config) -> str:
-    return f"{RULES}.voted:VotedReducer" if config.reducer.votes else f"{RULES}.reducer:Reducer"
 
 
 def _redundancy(config: Config) -> Redundancy:

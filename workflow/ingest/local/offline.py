@@ -180,18 +180,6 @@ def read_iterations(
         report.missed += int(main.reader.stats().get("gaps", 0))
 
 
-def read_frames(
-    paths: Sequence[Path],
-    chain: Sequence[Transform],
-    tiles: Tiles | None = None,
-    layout: SourceLayout | None = None,
-    *,
-    name: str = "recording",
-) -> Iterator[Frame | Dropped]:
-    """Yield the joined frames of recordings one by one; see `read_iterations`."""
-    return each_frame(read_iterations(paths, Selection(chain, tiles), name=name, layout=layout))
-
-
 def each_frame(iterations: Generator[Iteration | None]) -> Iterator[Frame | Dropped]:
     """Yield the frames of iterations one by one, and wait while there is none."""
     with closing(iterations):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from bisect import bisect
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -60,7 +59,6 @@ class InFlightIteration:
     regime: Regime | None = None
     copied: set[str] = field(default_factory=set)  # readers waiting for secondary streams
     secondary: dict[str, dict[str, SecondaryFrames]] = field(default_factory=dict)  # stream, reader
-    assigned_at: float = field(default_factory=lambda: time.monotonic())
     unmatched: bool = False  # missing from a secondary stream, so it yields no samples
     position: int = 0  # in the stream
     highest_before: int = -1  # highest iteration number that preceded it

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -40,20 +40,15 @@ class RecordingInfo:
 
 
 def describe(
-    path: Path | str,
-    engine: str = "bp5",
-    *,
-    on_iteration: Callable[[int], None] = lambda _: None,
-    layout: SourceLayout | None = None,
+    path: Path | str, engine: str = "bp5", *, layout: SourceLayout | None = None
 ) -> RecordingInfo:
     """Scan a recording in this process; see `workflow.streams.describe`.
 
-    `on_iteration` is called with each iteration number. A damaged BP file can crash the process,
-    which `describe_in_subprocess` guards against.
+    A damaged BP file can crash the process, which `describe_in_subprocess` guards against.
     """
     with closing(RecordingScan(path, engine, layout)) as scan:
-        while (number := scan.advance()) is not None:
-            on_iteration(number)
+        while scan.advance() is not None:
+            pass
         return scan.result()
 
 
