@@ -88,7 +88,15 @@ def _to_format_12(stored: _Stored) -> None:
 
 
 def _to_format_14(stored: _Stored) -> None:
-    """Some runs thinned their validation windows by a stride, which now applies only to members."""
+    """Counters and records that earlier formats gained over time may be absent."""
+    counters = {"skipped_in_row": 0, "unprotected": 0, "lost": 0, "redrawn": 0, "suspects": {}}
+    stored.plain["training"] = counters | stored.plain["training"]
+    stored.plain["feed"].setdefault("awaits_samples", False)
+    stored.arrays.setdefault("held_out/units", np.array(0, np.int64))
+    stored.arrays.setdefault("held_out/trained", np.empty(0, np.uint64))
+    no_scores = np.frombuffer(b'{"newest": -1, "scores": []}', np.uint8)
+    stored.arrays.setdefault("held_out/new_outputs", no_scores)
+    # Some runs thinned their validation windows by a stride, which now applies only to members.
     counts = stored.arrays.get("held_out/counts")
     if counts is not None and "held_out/members" not in stored.arrays:
         stored.arrays["held_out/counts"] = np.array([1, counts[1]], np.int64)

@@ -45,6 +45,7 @@ from workflow.errors import CheckpointError
 from workflow.migrations.frames import current_index
 from workflow.migrations.metadata import current_metadata
 from workflow.migrations.resume_state import upgrade_resume_state
+from workflow.migrations.validation_samples import current_samples
 from workflow.state import frame_files, frame_writer
 from workflow.state.frame_files import size_and_sum as _size_and_sum
 from workflow.system.files import replacing, save_arrays
@@ -366,7 +367,7 @@ def _resume_arrays(path: Path, facts: Mapping[str, Any]) -> dict[str, Array]:
     arrays: dict[str, Array] = {}
     for kind in dict.fromkeys([RESUME, *filter(_is_for_resuming, _kinds(facts))]):
         arrays |= _arrays(path, kind, facts)
-    return arrays | frames
+    return current_samples(facts.get("format", 1), arrays | frames)
 
 
 def _kinds(facts: Mapping[str, Any]) -> list[str]:

@@ -68,14 +68,13 @@ class StepCounters:
         }
 
     def load_state(self, state: Mapping[str, Any]) -> None:
-        """Restore the counters. Older checkpoints and dataset states lack some of them."""
         self.steps = state["steps"]
         self.skipped = state["skipped"]
-        self._skipped_in_row = state.get("skipped_in_row", 0)
-        self.unprotected = state.get("unprotected", 0)
-        self.lost = state.get("lost", 0)
-        self.redrawn = state.get("redrawn", 0)
-        self.suspects.update(state.get("suspects", {}))  # in place: shared with the planner
+        self._skipped_in_row = state["skipped_in_row"]
+        self.unprotected = state["unprotected"]
+        self.lost = state["lost"]
+        self.redrawn = state["redrawn"]
+        self.suspects.update(state["suspects"])  # in place: shared with the planner
         self.waited_s = state["waited_s"]
         if state["trained_s"] is not None:
             self.first_step_at = time.time() - state["trained_s"]

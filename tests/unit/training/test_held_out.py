@@ -12,6 +12,8 @@ from hypothesis import strategies as st
 from transforms.normalise import RunningNormaliser
 from workflow.data.types import Box, Domain, Member, Sample
 from workflow.errors import CheckpointError
+from workflow.migrations.validation_samples import current_samples
+from workflow.system.prefixes import under, with_prefixes
 from workflow.training.validation.held_out import HeldOutWindows
 
 
@@ -105,7 +107,7 @@ def test_a_resumed_run_evaluates_the_same_samples_in_the_same_places():
 def test_windows_that_predate_rotation_keep_their_evaluated_samples():
     state, held = windows(range(3)).state(), windows([])
     del state["places"]
-    held.load_state(state)
+    held.load_state(under("held_out/", current_samples(1, with_prefixes({"held_out": state}))))
     assert evaluated_boxes(held, 8) == {1, 3}
 
 
@@ -148,6 +150,7 @@ def test_no_windows_have_a_state_too():
     [
         lambda state: state.pop("about"),
         lambda state: state.pop("counts"),
+        lambda state: state.pop("places"),
         lambda state: state.update({"places": state["places"][:-9]}),
         lambda state: state.pop("data/particles"),
         lambda state: state.update({"data/particles": state["data/particles"][:3]}),

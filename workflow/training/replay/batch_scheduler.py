@@ -614,7 +614,7 @@ class BatchScheduler:
             )
         self._batches_made = self._batches_before = state["made"]
         self._repeats_until = state["repeats_until"]
-        self.awaits_samples = state.get("awaits_samples", False)
+        self.awaits_samples = state["awaits_samples"]
         self.losses = {step: dict(by_shard) for step, by_shard in state["losses"]}
         for saved in state["prepared"]:
             prepared = PreparedStep(step=saved["step"], requested=bool(saved["manifests"]))

@@ -374,19 +374,12 @@ class HeldOutWindows:
             names += [name + SHAPES for name in names if f"data/{name}{SHAPES}" in state]
             data = {name: state[f"data/{name}"] for name in names}
             arrays = split(data)
-            samples = [_sample(fields, own) for fields, own in zip(about, arrays, strict=True)]
-            turns = regimes = [None] * len(sizes)
-            if "places" in state:
-                places = json.loads(np.asarray(state["places"]).tobytes())
-                turns = places["turns"]
-                regimes = places.get("regimes", regimes)
-                samples = [_placed(*pair) for pair in zip(samples, places["boxes"], strict=True)]
-                for i, known in enumerate(places.get("fingerprints", ())):
-                    samples[i] = replace(samples[i], fingerprint=known)
-                for i, known in enumerate(places.get("parameters", ())):
-                    samples[i] = replace(samples[i], parameters=known)
-                for i, known in enumerate(places.get("spreads", ())):
-                    samples[i] = replace(samples[i], whole_spread=tuple(known))
+            places = json.loads(np.asarray(state["places"]).tobytes())
+            samples = [
+                _placed(_sample(fields, own), places, i)
+                for i, (fields, own) in enumerate(zip(about, arrays, strict=True))
+            ]
+            turns, regimes = places["turns"], places["regimes"]
             ends = np.cumsum(sizes, dtype=int)
             windows = [
                 HeldOutWindow(tuple(samples[end - size : end]), turn, regime)
@@ -476,11 +469,17 @@ def _place(box: Box) -> list[Any]:
     return [box.domain and vars(box.domain), box.tile]
 
 
-def _placed(sample: Sample, place: Sequence[Any]) -> Sample:
-    """Give a sample's box the result of `_place`."""
-    fields, tile = place
+def _placed(sample: Sample, places: Mapping[str, Any], index: int) -> Sample:
+    """Give a sample its entries of the stored "places"."""
+    fields, tile = places["boxes"][index]
     domain = fields and Domain(**{name: tuple(fields[name]) for name in fields})
-    return replace(sample, box=replace(sample.box, domain=domain, tile=tuple(map(tuple, tile))))
+    return replace(
+        sample,
+        box=replace(sample.box, domain=domain, tile=tuple(map(tuple, tile))),
+        fingerprint=places["fingerprints"][index],
+        parameters=places["parameters"][index],
+        whole_spread=tuple(places["spreads"][index]),
+    )
 
 
 def _sample(about: Sequence[Any], arrays: Mapping[str, Array]) -> Sample:

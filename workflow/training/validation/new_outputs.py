@@ -132,11 +132,10 @@ class NewOutputs:
         return {STATE: np.frombuffer(json.dumps(stored).encode(), np.uint8)}
 
     def load_state(self, state: Mapping[str, Array]) -> None:
-        if STATE in state:  # from checkpoint format 13 on
-            stored = json.loads(np.asarray(state[STATE]).tobytes())
-            self._newest = stored["newest"]
-            self._scores.extend(map(Score._make, stored["scores"]))
-            self._due_step = self._scores[-1].step + STEPS_BETWEEN if self._scores else 0
+        stored = json.loads(np.asarray(state[STATE]).tobytes())
+        self._newest = stored["newest"]
+        self._scores.extend(map(Score._make, stored["scores"]))
+        self._due_step = self._scores[-1].step + STEPS_BETWEEN if self._scores else 0
 
 
 def samples_of(executor: Executor, iteration: InFlightIteration) -> list[Sample]:

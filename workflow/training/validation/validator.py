@@ -527,9 +527,9 @@ class Validator:
         self.matrix.load_state(state)
         self.new_outputs.load_state(state)
         self.spans.load_state(state)
-        self._units = int(state.get("units", 0))
+        self._units = int(state["units"])
         self._unit_moments = {n: np.asarray(a) for n, a in under(UNIT_MOMENTS, state).items()}
-        self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
+        self.trained.load_state(state[TRAINED])
 
     def resume_at(self, step: int) -> None:
         """Fit a restored state to the present settings, such as a longer `evaluate_every`."""
@@ -542,8 +542,8 @@ class Validator:
         self._requested = self._completed = int(state["held"])
         self.new_outputs.load_state(state)
         self.spans.load_state(state)
-        self._units = int(state.get("units", 0))
-        self.trained.load_state(state.get(TRAINED, np.empty(0, np.uint64)))
+        self._units = int(state["units"])
+        self.trained.load_state(state[TRAINED])
 
 
 def share_losses(
