@@ -44,7 +44,7 @@ def test_windows_are_few_and_evenly_spread_however_long_the_run_gets(count, limi
     kept = iterations(windows(range(count), boxes=1, limit=limit, keep=limit))
     assert len(kept) == min(count, limit)
     assert (kept[0], kept[-1]) == (0, count - 1)
-    assert max(np.diff(kept), default=0) <= 3 * count / (limit - 1)
+    assert max(np.diff(kept), default=0) <= max(1, 3 * count / (limit - 1))
 
 
 def test_a_window_gives_the_same_samples_as_long_as_it_is_there():
