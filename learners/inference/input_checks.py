@@ -16,6 +16,7 @@ from learners.inference.novelty import TOPIC, NoveltyCheck
 from learners.inference.parameters import ParameterInputs
 from learners.inference.swapped_axes import swapped_grids
 from learners.inference.trained import TrainedModel
+from learners.runtime.tracing import is_traced
 from workflow.data.abilities.context_arrays import without_context
 from workflow.data.contract import DataContract, Difference
 from workflow.data.contract.comparison import describe_mesh, mesh_differences
@@ -86,7 +87,7 @@ class InputCheck:
 
     def compare(self, tensors: Mapping[str, Tensor]) -> None:
         """Look at the values. That waits for a GPU, so there it happens only if a shape is new."""
-        if torch.overrides.has_torch_function([*tensors.values()]):  # as in an export
+        if is_traced(tensors.values()):
             return
         shapes = [tensor.shape for tensor in tensors.values()]
         if shapes == self._last_shapes and not all(x.is_cpu for x in tensors.values()):

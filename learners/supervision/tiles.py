@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from learners.networks import seeded_rng
+from learners.runtime.tracing import is_traced
 from workflow.data.abilities.network_traits import declared_by
 from workflow.data.arrays import locality
 from workflow.data.arrays.locality import Locality, Span
@@ -59,7 +60,10 @@ def in_tiles(
         inputs: Those with the most axes are fields (samples, channels, *grid).
         is_half: Whether it computes in half precision.
     """
-    if torch.is_grad_enabled() or _is_traced(inputs) or getattr(network, "training", True):
+    if torch.is_grad_enabled() or is_traced(inputs) or getattr(network, "training", True):
+        return forward(inputs)
+    traits = declared_by(network)
+    if traits is not None and traits.bounds_memory:
         return forward(inputs)
     tiles = _Tiles(forward, inputs, HALF_TOLERANCE if is_half else TOLERANCE)
     if math.prod(tiles.grid) <= locality.FEWEST_CELLS:
@@ -84,11 +88,6 @@ def in_tiles(
             type(network).__name__,
         )
     return forward(inputs)
-
-
-def _is_traced(inputs: Sequence[Tensor]) -> bool:
-    is_recorded = torch.compiler.is_compiling() or torch._C._is_tracing()
-    return bool(is_recorded or torch.overrides.has_torch_function(inputs))
 
 
 def _tried(tiles: _Tiles, network: nn.Module, earlier: _Tried | None) -> _Tried | None:

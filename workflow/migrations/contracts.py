@@ -13,7 +13,7 @@ ADDED = {  # to version 1
     "fixed_spacing": False,
     "date": "",
 }
-UNKNOWN = {  # the values of version 1 that a release without contracts may lack
+UNKNOWN: dict[str, Any] = {  # the values of version 1 that a release without contracts may lack
     "arrays": {},
     "directions": [],
     "frequencies": [],

@@ -26,6 +26,7 @@ class NetworkTraits:
         periodic: Whether the network wraps around all axes, or around each, in array order.
         takes_periodic: Whether `forward` has a keyword `periodic`, with a flag for each axis. A
             patch is then not wrapped around the axes along which it was cut.
+        bounds_memory: Whether it divides a large grid by itself, and so needs no tiles.
     """
 
     adds_input: bool = False
@@ -35,6 +36,7 @@ class NetworkTraits:
     stride: int = 1
     periodic: bool | Sequence[bool] | None = None
     takes_periodic: bool = False
+    bounds_memory: bool = False
 
     def __post_init__(self) -> None:
         if not ((self.reach or 0) >= 0 and self.stride >= 1):

@@ -17,6 +17,7 @@ from numpy.typing import NDArray
 Array = NDArray[Any]
 
 FEWEST_CELLS, MOST_CELLS = 2**16, 80**3  # of a tile with its halo
+TRIED_WHOLE = 2**18  # cells, up to which tiles are compared with the whole grid itself
 SIDE_IN_HALOS = 7.4  # of such a tile; a smaller one would mostly compute its halo
 WORTH_TILING = 1.4  # the cells of a grid over those of a tile
 # The cells along the examined axis and along the others, by the number of axes.
@@ -117,7 +118,7 @@ def trials(grid: Sequence[int], axes: Sequence[Locality]) -> Iterator[list[list[
     Each has all cells of one axis, and is cut along that one. The tiles at the walls are as thin as
     possible, so that they lack whatever a wall takes from elsewhere.
     """
-    across = max(grid) if math.prod(grid) <= MOST_CELLS else TRIAL_GRIDS[len(grid)][1]
+    across = max(grid) if math.prod(grid) <= TRIED_WHOLE else TRIAL_GRIDS[len(grid)][1]
     for i, (length, axis) in enumerate(zip(grid, axes, strict=True)):
         if length <= 4 * axis.halo:
             continue
