@@ -3,12 +3,37 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
+import torch
 from torch import Tensor, nn
 
+from learners.runtime.tracing import is_traced
 from workflow.errors import ConfigError
 
 CONVOLUTIONS = {1: nn.Conv1d, 2: nn.Conv2d, 3: nn.Conv3d}
+
+
+class _OnOneDnn(nn.modules.conv._ConvNd):
+    """For one sample with few rows, PyTorch would choose a kernel up to ten times slower."""
+
+    def forward(self, x: Tensor) -> Tensor:
+        is_plain = x.dtype == torch.float32 and not torch.is_autocast_enabled("cpu")
+        if not (x.is_cpu and is_plain) or is_traced([x]):
+            return self._conv_forward(x, self.weight, self.bias)
+        layout: Any = self.padding, self.stride, self.dilation, self.groups
+        return torch.mkldnn_convolution(x, self.weight, self.bias, *layout)
+
+
+class Conv2d(_OnOneDnn, nn.Conv2d):
+    pass
+
+
+class Conv3d(_OnOneDnn, nn.Conv3d):
+    pass
+
+
+FAST_CONVOLUTIONS = {1: nn.Conv1d, 2: Conv2d, 3: Conv3d}  # for inputs that bring their own halo
 
 
 def periodic_flags(network: str, periodic: bool | Sequence[bool], dimensions: int) -> list[bool]:

@@ -47,6 +47,86 @@ def test_a_periodic_grid_may_be_shorter_than_a_stencil(grid):
     torch.testing.assert_close(network(x).repeat(copies), network(x.repeat(copies)))
 
 
+def plain_forward(network, x):
+    """The same layers with NumPy's padding, on blocks of 2 x 2 cells if it has a fold."""
+
+    def padded(layer, x):
+        for axis, wraps in enumerate(network.periodic, 2):
+            cells = np.pad(np.arange(x.shape[axis]), layer.dilation[0], "wrap" if wraps else "edge")
+            x = x.index_select(axis, torch.tensor(cells))
+        return layer._conv_forward(x, layer.weight, layer.bias)
+
+    blocks = nn.functional.pixel_unshuffle(x, 2) if network.traits.stride == 2 else x
+    features = padded(network.first, blocks)
+    for layer in network.layers:
+        features = features + nn.functional.glu(padded(layer, features), dim=1)
+    change = padded(network.last, torch.cat([features, blocks], dim=1))
+    return x + (nn.functional.pixel_shuffle(change, 2) if network.traits.stride == 2 else change)
+
+
+@pytest.mark.parametrize("slab_cells", [1, 2**13])
+@pytest.mark.parametrize(
+    ("grid", "periodic", "fold"),
+    [
+        ((50,), False, 1),
+        ((19, 3), True, 1),
+        ((7, 33), [True, False], 1),
+        ((21, 18), [False, True], 1),
+        ((5, 17, 2), True, 1),
+        ((17, 5, 6), False, 1),
+        ((40, 12), [False, True], 2),
+        ((6, 36), True, 2),
+    ],
+)
+def test_training_and_predictions_in_slabs_equal_plain_layers(
+    monkeypatch, grid, periodic, fold, slab_cells
+):
+    monkeypatch.setattr("learners.components.stencils.SLAB_CELLS", slab_cells)
+    network = random_network(2, dimensions=len(grid), periodic=periodic, fold=fold).float()
+    x = torch.randn(2, 2, *grid)
+    expected = plain_forward(network, x)
+    torch.testing.assert_close(network(x), expected, rtol=0, atol=1e-4)
+    with torch.no_grad():
+        torch.testing.assert_close(network(x), expected, rtol=0, atol=1e-4)
+
+
+def test_a_large_grid_reaches_no_layer_at_once():
+    network, cells = random_network(1).float(), []
+    for layer in (network.first, *network.layers, network.last):
+        layer.register_forward_hook(lambda _, __, output: cells.append(output[0, 0].numel()))
+    with torch.no_grad():
+        network(torch.zeros(1, 1, 96, 2048))
+    assert max(cells) <= 2**13
+    assert sum(cells) == 6 * 96 * 2048  # none is computed twice
+
+
+@pytest.mark.parametrize("fold", [2, 3])
+@pytest.mark.parametrize("periodic", [False, True])
+def test_each_half_of_an_uneven_axis_has_the_blocks_of_its_end(fold, periodic):
+    network = random_network(1, dimensions=1, periodic=periodic, fold=fold, reach=4)
+    x = torch.randn(1, 1, 121).double()
+    found = network(x)
+    if periodic:
+        pieces = [(x[..., :120], slice(20, 60)), (x[..., 1:], slice(-61, -20))]
+        around = network(torch.cat([x[..., -30:], x[..., :30]], dim=2))
+        torch.testing.assert_close(
+            torch.cat([found[..., -9:], found[..., :9]], 2), around[..., 21:39]
+        )
+    else:
+        pieces = [(x[..., :120], slice(60)), (x[..., 1:], slice(-61, None))]
+    for piece, own in pieces:
+        torch.testing.assert_close(found[..., own], network(piece)[..., own])
+
+
+def test_a_folded_network_sees_at_least_its_reach_and_at_most_what_it_declares():
+    network = random_network(1, dimensions=1, reach=12, fold=2)
+    for cell in (40, 41):
+        fields = torch.randn(1, 1, 82, dtype=torch.float64, requires_grad=True)
+        network(fields)[0, 0, cell].backward()
+        seen = fields.grad.flatten().nonzero().flatten()
+        assert sorted([cell - seen.min(), seen.max() - cell]) == [12, network.traits.reach]
+
+
 def test_it_starts_as_persistence_of_the_latest_frame():
     fields = torch.randn(2, 5, 6, 6)
     assert torch.equal(GatedNet(2, history=2, extra_channels=1)(fields), fields[:, 2:4])
@@ -54,7 +134,12 @@ def test_it_starts_as_persistence_of_the_latest_frame():
 
 @pytest.mark.parametrize(
     ("settings", "message"),
-    [({"reach": 0}, "reach"), ({"dimensions": 4}, "dimensions"), ({"width": 0}, "width")],
+    [
+        ({"reach": 0}, "reach"),
+        ({"dimensions": 4}, "dimensions"),
+        ({"width": 0}, "width"),
+        ({"fold": 0}, "fold"),
+    ],
 )
 def test_bad_settings_are_named(settings, message):
     with pytest.raises(ConfigError, match=message):

@@ -62,7 +62,6 @@ class Rollout:
     Attributes:
         start: The newest initial frame. Its invalid cells stay invalid.
         steps: The number of outputs so far.
-        diverged: Whether any of them was not finite in a valid cell.
     """
 
     def __init__(self, frames: Array, history: int, memory: Memory | None = None) -> None:
@@ -72,7 +71,6 @@ class Rollout:
         self._channels = frames.shape[1] // history
         self.start = latest_frame(frames, history, self._channels)
         self.steps = 0
-        self.diverged = False
 
     def next_input(self, *given: Array) -> Array:
         """Return the frames, followed by any channels that are given for the next step."""
@@ -82,7 +80,6 @@ class Rollout:
     def advance(self, output: Array) -> None:
         """Replace the oldest frame by an output, which has the shape of `start`."""
         xp = self._xp
-        self.diverged = self.diverged | ~(xp.isfinite(output) | xp.isnan(self.start)).all()
         newest = masked_like(self.start, output)
         if self._memory:
             self._frames = self._memory.advance(self._frames, newest)

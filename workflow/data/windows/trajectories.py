@@ -122,8 +122,9 @@ class SampleRollout:
         frames = inputs[INPUT][: self._end]
         frames = np.broadcast_to(frames, (len(prediction), *frames.shape))
         self.rollout = Rollout(frames, history)
-        self.rollout.advance(prediction)
+        self._has_diverged = False
         self.prediction = prediction
+        self._advance()
         self.position = position
         self._given = self._without_frames(inputs)
 
@@ -151,12 +152,17 @@ class SampleRollout:
 
     def step(self, predict: Predict) -> None:
         """Take one step with the latest given inputs. A diverged model is not called again."""
-        if not self.rollout.diverged:
+        if not self._has_diverged:
             given = self._given[INPUT][None].repeat(len(self.prediction), axis=0)
             inputs = self.rollout.next_input(given)
             self.prediction = np.stack([predict({**self._given, INPUT: x}) for x in inputs])
-        self.rollout.advance(self.prediction)
+        self._advance()
         self.position += 1
+
+    def _advance(self) -> None:
+        is_sound = np.isfinite(self.prediction) | np.isnan(self.rollout.start)
+        self._has_diverged |= not is_sound.all()
+        self.rollout.advance(self.prediction)
 
     def _without_frames(self, inputs: Arrays) -> Arrays:
         return {**inputs, INPUT: inputs[INPUT][self._end :]}
