@@ -39,6 +39,7 @@ class Proposal:
     text: str
     reasons: Mapping[str, str] = field(default_factory=dict)
     warnings: Sequence[str] = ()
+    advances_fields: bool = False  # whether its model takes a step in time
 
 
 class Entry(NamedTuple):

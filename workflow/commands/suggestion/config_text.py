@@ -10,6 +10,7 @@ from typing import Any
 
 import jinja2
 
+from workflow.commands.suggestion.domain_settings import LONGER_STRIDE
 from workflow.commands.suggestion.pairing import EXPLAINED, NEXT_STEP
 from workflow.driver.planning.recipe import AUTO, RELATIVE_NOISE, UNROLL
 from workflow.errors import sanitise_text
@@ -68,6 +69,7 @@ _DEFAULTS = {
     "EVERY": EVERY,
     "EXPLAINED": EXPLAINED,
     "LEARNERS": LEARNERS,
+    "LONGER_STRIDE": LONGER_STRIDE,
     "NEXT_STEP": NEXT_STEP,
     "RELATIVE_NOISE": RELATIVE_NOISE,
     "UNROLL": UNROLL,

@@ -19,6 +19,7 @@ from transforms.fields import Channels
 from workflow import streams
 from workflow.commands.suggestion.cell_sizes import DECLARED, Weighting, weightings
 from workflow.commands.suggestion.inventory import Inventory, readable_iterations
+from workflow.commands.suggestion.network_size import network_size
 from workflow.commands.suggestion.pairing import usual_interval
 from workflow.commands.suggestion.reach import Travel
 from workflow.data import plugins
@@ -40,9 +41,11 @@ from workflow.scoring.domain import (
     relative_drift,
     without_repeats,
 )
+from workflow.scoring.roughness import typical_wavelength
 from workflow.scoring.travel import cells_travelled, examined_part
 
 NETWORK = "learners.gated_net:GatedNet"
+LONGER_STRIDE = 4  # that a config suggests
 RUN_LENGTH = 3  # consecutive outputs
 FEWEST_RUNS, RUNS = 2, 16  # that are read, spread over the source
 MAX_VALUES = 2**25  # in more than the fewest
@@ -61,14 +64,27 @@ class DomainSettings:
     warnings: Sequence[str] = ()
     repeated: Sequence[int] = ()
     weighting: Weighting = field(default_factory=Weighting)
+    wavelength: float = 0.0  # in cells; see `typical_wavelength`
 
     def network(self, **sizes: int) -> dict[str, Any]:
         """Return the network for fields, with these numbers of channels and frames."""
         network = {"use": NETWORK, **sizes, "dimensions": len(self.travel.grid)}
-        network["reach"] = self.travel.reach()
+        size = network_size(self.travel, sizes["channels"], self.wavelength)
+        network |= size._asdict() if size.fold > 1 else {"reach": size.reach}
         if any(self.periodic):
             network["periodic"] = True if all(self.periodic) else [*self.periodic]
         return network
+
+    def longer_step_cost(self, channels: int) -> float | None:
+        """Return the arithmetic per output with LONGER_STRIDE over the present one, if it works."""
+        longer = self.travel.over(LONGER_STRIDE)
+        if self.travel.stride > 1 or longer.cells is None or longer.cells > longer.followed_cells():
+            return None
+        own, other = (
+            network_size(travel, channels, self.wavelength).cost(channels, len(travel.grid))
+            for travel in (self.travel, longer)
+        )
+        return other / own / LONGER_STRIDE
 
     def cell_sizes(self) -> list[list[float] | None]:
         """Return the sizes of the cells along each axis, or None where they are equal."""
@@ -112,6 +128,7 @@ def domain_settings(
     shape: Sequence[int],
     steady: bool = False,
     given: Sequence[str] = (),
+    stride: int = 1,
 ) -> DomainSettings:
     """Read some outputs, and judge each axis and channel.
 
@@ -122,11 +139,14 @@ def domain_settings(
         shape: Theirs, (channels, *grid).
         steady: Whether the outputs are independent results, so that nothing is conserved.
         given: The static fields, one of which may hold the sizes of the cells.
+        stride: The outputs that one model step advances.
     """
     runs = max(FEWEST_RUNS, min(RUNS, MAX_VALUES // (RUN_LENGTH * math.prod(shape))))
     read = partial(_read, source, stages, records, given, runs)
     outputs = [*read(_Reading())]
-    travel = Travel(shape[1:], math.inf if steady else cells_travelled(_runs_of(outputs)))
+    travel = Travel(shape[1:], math.inf if steady else cells_travelled(_runs_of(outputs))).over(
+        stride
+    )
     if not outputs:
         unknown = "Check: the sample cannot tell which axes are periodic, or what is conserved."
         return DomainSettings(travel, evidence=[unknown])
@@ -147,7 +167,20 @@ def domain_settings(
             evidence.append(_sentence(f"channel {channel} ({label})", "conserved", finding))
     conserved = [channel for channel, finding in enumerate(findings) if finding.holds]
     warnings = travel.warnings(*usual_interval(source, records))
-    return DomainSettings(travel, periodic, conserved, evidence, warnings, repeated, weighting)
+    wavelength = min(_wavelengths(outputs))
+    return DomainSettings(
+        travel, periodic, conserved, evidence, warnings, repeated, weighting, wavelength
+    )
+
+
+def _wavelengths(outputs: Sequence[_Output]) -> Iterator[float]:
+    """Yield that of each output along each axis, and that of its change."""
+    for earlier, output in pairwise([outputs[0], *outputs]):
+        for before, lines in zip(earlier.lines, output.lines, strict=True):
+            magnitude = np.abs(lines).max(axis=(1, 2), where=np.isfinite(lines), initial=0)
+            yield typical_wavelength(lines, magnitude)
+            if output.follows:
+                yield typical_wavelength(lines - before, magnitude)
 
 
 def _judge_axis(lines: Sequence[Array]) -> tuple[Finding, int]:

@@ -21,6 +21,7 @@ from workflow.streams.layouts.times import DAY_S
 
 NEXT_STEP = "transforms.fields:NextStep"
 EXPLAINED = {
+    "stride": "outputs that one model step advances; `reach` and any patches must grow with it",
     "unroll": "steps for which the model is fed its own output in training",
     "period": "steps between the outputs of this sample; remove it for another numbering",
     "interval_s": "time between outputs, as in this sample; others are left out",
@@ -37,7 +38,9 @@ MARGIN = 1.2  # for the outputs that are yet to come
 LEAST_SHARE = 0.7  # of the samples, that unrolled windows must cover or a fixed interval leave
 
 
-def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool) -> dict[str, Any]:
+def pairing_settings(
+    source: Inventory, records: Sequence[str], *, unroll: bool, stride: int = 1
+) -> dict[str, Any]:
     """Return keys of `NextStep` that make samples of all regular outputs of these records.
 
     If `takes_interval` holds for them, the model needs the interval as an input.
@@ -49,6 +52,9 @@ def pairing_settings(source: Inventory, records: Sequence[str], *, unroll: bool)
         widest = _count({"tolerance": ANY_INTERVAL}, stamps)
         if single.training < LEAST_SHARE * widest.training:
             settings, single = {"tolerance": ANY_INTERVAL}, widest
+    if stride > 1:
+        settings = {"stride": stride, **settings}
+        single = _count(settings, stamps)
     if unroll:
         settings = _with_unroll(source, records, settings, single)
     return _without_inferable(source, records, settings)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches
-REACHES = (10, 18, 34, 66, 130)  # of `GatedNet`, with one more layer each
+REACHES = (6, 10, 18, 34, 66, 130)  # of `GatedNet` in cells or blocks, with one more layer each
 # By the number of axes. In one dimension, a further layer costs little.
 LEAST_REACH, MOST_REACH = {1: 18, 2: 10, 3: 10}, {1: 130, 2: 66, 3: 34}
 # Small patches make quick steps, and many steps are what a model needs.
@@ -23,13 +23,14 @@ def is_large(grid: Sequence[int]) -> bool:
 
 @dataclass(frozen=True)
 class Travel:
-    """The `cells` that a signal crosses per output on a grid.
+    """The `cells` that a signal crosses on a grid in one model step, of `stride` outputs.
 
     They are None if that is unknown, and infinite for a steady result.
     """
 
     grid: Sequence[int] = ()
     cells: float | None = None
+    stride: int = 1
 
     def patch_size(self) -> list[int]:
         """Return the cells of a patch along each axis."""
@@ -45,13 +46,17 @@ class Travel:
         axes = sum(length > PATCH_SIDES[len(self.grid)] for length in self.grid)
         return len(self.grid) if axes == len(self.grid) else max(2, axes)
 
-    def reach(self) -> int:
-        """Return the setting of the network."""
+    def reach(self, fold: int = 1) -> int:
+        """Return the setting of a network with this `fold`."""
         sample = self.patch_size() if is_large(self.grid) else self.grid
         useful = max(sample) // 2 if is_large(self.grid) else max(sample) - 1
         wanted = min(SPARE_FACTOR * (self.cells or 0) + SPARE_CELLS, useful)
         least, most = LEAST_REACH[len(self.grid)], MOST_REACH[len(self.grid)]
-        return next(reach for reach in REACHES if reach >= min(max(wanted, least), most))
+        return next(fold * n for n in REACHES if fold * n >= min(max(wanted, least), most))
+
+    def over(self, outputs: int) -> Travel:
+        """Return the travel in a model step of so many outputs."""
+        return Travel(self.grid, self.cells and outputs * self.cells, outputs * self.stride)
 
     def followed_cells(self) -> float:
         """Return the longest travel that such a network learns."""
@@ -67,7 +72,11 @@ class Travel:
         if math.isinf(self.cells):
             return []
         distance = f"about {self.cells:.0f} cells" if self.cells >= 1.5 else "a cell or less"
-        return [f"The signal moves {distance} per output. `reach` must exceed that."]
+        return [f"The signal moves {distance} per {self._step}. `reach` must exceed that."]
+
+    @property
+    def _step(self) -> str:
+        return "output" if self.stride == 1 else "model step"
 
     def warnings(self, interval: float | None, unit: str) -> list[str]:
         """Say what to do about a signal that is too fast, given the interval between outputs."""
@@ -78,8 +87,10 @@ class Travel:
         advice = f"Write outputs at least {factor} times as often"
         if interval:
             advice += f", with an interval of at most {interval / factor:.3g} {unit}"
+        if factor <= self.stride:
+            advice = f"Use a --stride of at most {self.stride // factor}"
         return [
-            f"Check: the signal moves about {self.cells:.0f} cells per output, but this config "
-            f"follows only {followed:.0f}. Its rollouts will fail.",
+            f"Check: the signal moves about {self.cells:.0f} cells per {self._step}, but this "
+            f"config follows only {followed:.0f}. Its rollouts will fail.",
             f"{advice}, or coarsen the grid by that factor.",
         ]

@@ -51,7 +51,7 @@ source:
 """
 
 
-def suggest_config(source: Inventory, species: str | None = None) -> str:
+def suggest_config(source: Inventory, species: str | None = None, stride: int = 1) -> str:
     """Return YAML that trains an autoencoder on one species, by default the most numerous.
 
     A source without particles gets a config for its meshes, or for its unstructured mesh. The
@@ -60,7 +60,9 @@ def suggest_config(source: Inventory, species: str | None = None) -> str:
     Raises:
         ConfigError: The source has no such particles, or would give no training sample.
     """
-    proposal = _propose(source, species)
+    proposal = _propose(source, species, stride)
+    if stride > 1 and not proposal.advances_fields:
+        raise ConfigError(f"--stride needs fields that change in time, and {source.name} has none.")
     outcome = [*try_config(source, proposal.text), *proposal.warnings, *source.warnings]
     entries = account(source, proposal)
     unused = [n for n, one in entries.items() if one.role == LEFT_OUT and one.reason != ATTRIBUTE]
@@ -71,13 +73,13 @@ def suggest_config(source: Inventory, species: str | None = None) -> str:
     return text + "\n" + "".join(f"{TRIED}{one_line(line)}\n" for line in outcome)
 
 
-def _propose(source: Inventory, species: str | None) -> Proposal:
+def _propose(source: Inventory, species: str | None, stride: int) -> Proposal:
     totals = {name: sum(info.counts) for name, info in source.species.items() if any(info.counts)}
     if source.inferred is not None and species is None:
         layout = source.inferred.layout
         mesh = next((name for name, table in layout.points.items() if table.cells), None)
         if layout.fields or mesh:
-            return suggest_declared_config(source, _source_section(source), mesh)
+            return suggest_declared_config(source, _source_section(source), mesh, stride)
         _refuse_fixed_points(source.path, source.inferred)
     if not totals and "DetectorFrequency" in source.meshes:
         raise ConfigError(
@@ -85,7 +87,7 @@ def _propose(source: Inventory, species: str | None) -> Proposal:
             "second --from."
         )
     if not totals and species is None:
-        return suggest_field_config(source, _source_section(source))
+        return suggest_field_config(source, _source_section(source), stride)
     if not totals:
         raise ConfigError(
             f"{source.name} has no particles (meshes: {', '.join(source.meshes) or 'none'}). "

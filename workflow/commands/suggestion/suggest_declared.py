@@ -35,11 +35,14 @@ LARGE_RESERVOIR = 64
 Stage = dict[str, Any]
 
 
-def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -> Proposal:
+def suggest_declared_config(
+    source: Inventory, section: str, mesh: str | None, stride: int = 1
+) -> Proposal:
     """Return YAML that trains a network on the fields, or on the nodes of a `mesh`.
 
     Args:
         section: The text of the config's `source` section.
+        stride: The outputs that one model step advances.
 
     Raises:
         ConfigError: Nothing changes from one output to the next.
@@ -84,7 +87,11 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
     obstacle = "" if fits else "the mesh is too large"
     if f"{mesh}/position" in seen.changed:
         obstacle = "the mesh moves"
-    pairing = {"history": 0} if steady else pairing_settings(source, predicted, unroll=not obstacle)
+    pairing = (
+        {"history": 0}
+        if steady
+        else pairing_settings(source, predicted, unroll=not obstacle, stride=stride)
+    )
     chain[0] |= pairing
     if takes_interval(chain[0]):
         varying.append(INTERVAL)
@@ -101,7 +108,9 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         first = _on_grid(grid, staggered=len(shapes) > 1)
         chain = first + chain
         shape = (seen.channels(predicted), *grid)
-        domain = domain_settings(source, first, predicted, shape=shape, steady=steady, given=given)
+        domain = domain_settings(
+            source, first, predicted, shape=shape, steady=steady, given=given, stride=stride
+        )
         network = domain.network(**sizes)
     else:
         chain.insert(0, {"use": "transforms.graph:Graph", "points": mesh})
@@ -127,7 +136,7 @@ def suggest_declared_config(source: Inventory, section: str, mesh: str | None) -
         steady=steady,
         steps_after_end=PATCH_STEPS[len(grid)] if is_large(grid) else steps,
     )
-    return Proposal(text, warnings=domain.warnings)
+    return Proposal(text, warnings=domain.warnings, advances_fields=not steady)
 
 
 def _graph_network(source: Inventory, mesh: str, sizes: dict[str, int]) -> Stage:

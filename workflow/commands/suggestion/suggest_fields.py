@@ -51,11 +51,12 @@ LARGE_BYTES = 2**20  # of an output whose checkpoints get a budget
 CHECKPOINT_BUDGET = 0.05
 
 
-def suggest_field_config(source: Inventory, section: str) -> Proposal:
+def suggest_field_config(source: Inventory, section: str, stride: int = 1) -> Proposal:
     """Return YAML that trains a network on the meshes that share the source's main grid.
 
     Args:
         section: The text of the config's `source` section.
+        stride: The outputs that one model step advances.
 
     Raises:
         ConfigError: There is no such mesh, or only one output of it.
@@ -73,11 +74,11 @@ def suggest_field_config(source: Inventory, section: str) -> Proposal:
             "next output needs at least two."
         )
     records, count = [*channels], sum(channels.values())
-    pairing = pairing_settings(source, records, unroll=True)
+    pairing = pairing_settings(source, records, unroll=True, stride=stride)
     options = {key: value for key, value in {"given": [*static], **pairing}.items() if value}
     shape = (count, *grid)
     stages = [ASSEMBLE] if source.axes else []  # a histogram has no boxes to assemble
-    domain = domain_settings(source, stages, records, shape=shape, given=[*static])
+    domain = domain_settings(source, stages, records, shape=shape, given=[*static], stride=stride)
     parameters = source.varying_parameters + [INTERVAL] * takes_interval(pairing)
     chain: list[dict[str, Any]] = [*stages, {"use": NEXT_STEP, "records": records, **options}]
     if parameters:
@@ -101,7 +102,7 @@ def suggest_field_config(source: Inventory, section: str) -> Proposal:
     )
     reasons = {name: _why_unused(source, name, [*channels]) for name in source.meshes}
     reasons |= dict.fromkeys(source.species, "the species is empty")
-    return Proposal(text, reasons, domain.warnings)
+    return Proposal(text, reasons, domain.warnings, advances_fields=True)
 
 
 def _why_unused(source: Inventory, mesh: str, predicted: Sequence[str]) -> str:
@@ -176,7 +177,8 @@ def storage_settings(
     default = ReplayConfig().reservoir
     frame_bytes = 4 * max(1, frame_values)
     per_sample = pairing.get("history", 1) + pairing.get("unroll", 1)
-    recent = (RECENT_OUTPUTS if in_patches else LEAST_RECENT) + per_sample - 1
+    span = (per_sample - 1) * pairing.get("stride", 1)
+    recent = (RECENT_OUTPUTS if in_patches else LEAST_RECENT) + span
     fitting = (REPLAY_BYTES // frame_bytes - recent) // per_sample
     samples = min(most or default, max(MIN_RESERVOIR, fitting))
     frames = recent + samples * per_sample

@@ -31,6 +31,13 @@ def add_commands(add: AddCommand) -> None:
     init.add_argument(
         "--species", metavar="NAME", help="with --from (default: the radiating or most numerous)"
     )
+    init.add_argument(
+        "--stride",
+        type=int,
+        default=1,
+        metavar="OUTPUTS",
+        help="with --from: let one model step advance so many outputs, for cheaper rollouts",
+    )
     listing = add(
         "inspect",
         _inspect,
@@ -49,8 +56,10 @@ def add_commands(add: AddCommand) -> None:
 
 
 def _init(options: argparse.Namespace) -> int:
+    if options.stride < 1 or (options.stride > 1 and len(options.sources or ()) != 1):
+        raise ConfigError("--stride needs a number of 1 or more, and one --from SOURCE.")
     if options.sources:
-        text = _suggest(options.sources, options.axes, options.species)
+        text = _suggest(options.sources, options.axes, options.species, options.stride)
     elif options.species or options.axes:
         raise ConfigError(f"--{'species' if options.species else 'axes'} needs --from SOURCE.")
     else:
@@ -59,7 +68,7 @@ def _init(options: argparse.Namespace) -> int:
     return DONE
 
 
-def _suggest(paths: list[Path], axes: list[str] | None, species: str | None) -> str:
+def _suggest(paths: list[Path], axes: list[str] | None, species: str | None, stride: int) -> str:
     from workflow.commands.suggestion.generator_study import names_function, sampled
     from workflow.commands.suggestion.inventory import take_inventory
     from workflow.commands.suggestion.suggest import TRIED, suggest_config
@@ -73,12 +82,12 @@ def _suggest(paths: list[Path], axes: list[str] | None, species: str | None) -> 
         first, second = (take_inventory(path, axes) for path in paths)
         return suggest_inversion_config(first, second, species)
     if not names_function(paths[0]):
-        text = suggest_config(take_inventory(paths[0], axes), species)
+        text = suggest_config(take_inventory(paths[0], axes), species, stride)
     elif axes:
         raise ConfigError("The fields of a generator are (x,), (y, x) or (z, y, x). Remove --axes.")
     else:
         with sampled(str(paths[0])) as source:
-            text = suggest_config(source, species)
+            text = suggest_config(source, species, stride)
     for line in text.splitlines():
         if line.startswith(TRIED) and not sys.stdout.isatty():  # else the user sees the comment
             print(line.removeprefix(TRIED), file=sys.stderr)

@@ -1,0 +1,42 @@
+"""Choose whether the network of `billow init` folds blocks of cells, and estimate its cost."""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from workflow.commands.suggestion.reach import Travel, is_large
+
+FOLD = 2
+WIDTH, MOST_WIDTH = 16, 32  # the former is the default of `GatedNet`
+SMOOTH_CELLS = 8  # the typical wavelength from which a field is folded
+SHORT_AXIS = 64  # cells, below which an odd length costs more than folding saves
+MOST_COST = 0.6  # of a folded network over a plain one, which is somewhat more accurate
+
+
+class NetworkSize(NamedTuple):
+    """The settings of `GatedNet` that decide its cost."""
+
+    reach: int
+    width: int = WIDTH
+    fold: int = 1
+
+    def cost(self, channels: int, axes: int) -> float:
+        """Return the products for each cell of the grid and each point of a stencil."""
+        cells = int(self.fold**axes)
+        gates = (math.ceil(self.reach / self.fold) - 3).bit_length() + 1
+        values = cells * channels
+        return (2 * gates * self.width**2 + (2 * self.width + values) * values) / cells
+
+
+def network_size(travel: Travel, channels: int, wavelength: float) -> NetworkSize:
+    """Return a folded network for a large grid of smooth fields, and otherwise a plain one."""
+    plain, grid = NetworkSize(travel.reach()), travel.grid
+    divides = all(length % FOLD == 0 or length >= SHORT_AXIS for length in grid)
+    if not (is_large(grid) and len(grid) > 1 and divides and wavelength >= SMOOTH_CELLS):
+        return plain
+    values = FOLD ** len(grid) * channels
+    width = min(max(WIDTH, 8 * math.ceil(values / 8)), MOST_WIDTH)
+    folded = NetworkSize(travel.reach(FOLD), width, FOLD)
+    is_cheaper = folded.cost(channels, len(grid)) <= MOST_COST * plain.cost(channels, len(grid))
+    return folded if is_cheaper else plain
