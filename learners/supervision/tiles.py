@@ -96,9 +96,11 @@ def _tried(tiles: _Tiles, network: nn.Module, earlier: _Tried | None) -> _Tried 
     if earlier is not None and earlier.checksum == checksum:
         return earlier
     with suppress(Exception):  # a network for one grid refuses others in its own way
-        axes = _declared_axes(network, tiles.grid) or tiles.measure()
+        declared = _declared_axes(network, tiles.grid)
+        axes = declared or tiles.measure()
+        trials = locality.trials(tiles.grid, axes, is_declared=declared is not None)
         spans = locality.divide(tiles.grid, axes)
-        if spans is None or all(map(tiles.equals_whole, locality.trials(tiles.grid, axes))):
+        if spans is None or all(map(tiles.equals_whole, trials)):
             return _Tried(checksum, spans)
     return None
 

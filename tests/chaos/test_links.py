@@ -185,7 +185,9 @@ def make_learner(state, rank, secret):
         aggregation=Aggregation(rule=Mean(), gradients=2, optimizer=optimizer),
     )
     state.place = {"rank": rank, "size": 2, "timeout_s": m.NEVER_S, "secret": secret}
-    state.offered, state.shape = state.learner.describe("unused", ["link0", "link1"], None, None)
+    state.offered, state.shape, *_ = state.learner.describe(
+        "unused", ["link0", "link1"], None, None
+    )
     return state.offered
 
 

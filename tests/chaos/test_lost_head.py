@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+import billow
 from tests.support.runs import SMALL, with_numpy_learner
 from workflow.driver.checkpoints import resume
 from workflow.state.journal import read_journal
@@ -38,8 +39,8 @@ def test_a_run_whose_ray_loses_its_head_says_so_and_can_be_resumed(tmp_path):
     (tmp_path / "small.yaml").write_text(with_numpy_learner(SMALL))
     folder = tmp_path / "runs" / "small"
     longer = ["source.producer.last_step=4000", "learners.checkpoint_every=5"]
-    billow = Path(sys.executable).with_name("billow")
-    command = [billow, "run", tmp_path / "small.yaml", "--plain", "--out", folder, *longer]
+    program = Path(sys.executable).with_name("billow")
+    command = [program, "run", tmp_path / "small.yaml", "--plain", "--out", folder, *longer]
     run = subprocess.Popen([*map(str, command)], stdout=subprocess.PIPE, text=True)
     while not list((folder / "checkpoints").glob("step-*")):
         assert run.poll() is None, run.communicate()[0]

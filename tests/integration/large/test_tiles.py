@@ -172,7 +172,7 @@ def test_an_effect_that_no_seam_shows_is_found(name, reach):
 
 @pytest.mark.parametrize("name", [*FAR_EFFECTS][:-1])
 def test_it_is_found_on_a_reduced_grid(name, monkeypatch):
-    monkeypatch.setattr(locality, "TRIED_WHOLE", 1000)
+    monkeypatch.setattr(locality, "MOST_CELLS", 1000)
     assert_equal(*predictions(Around(FAR_EFFECTS[name]), (1, 2, 132, 152))[:2])
 
 
@@ -195,7 +195,7 @@ def test_a_network_that_refuses_only_the_real_tiles_gets_the_whole_grid():
 
 
 def test_a_default_device_does_not_switch_tiles_off(monkeypatch):
-    monkeypatch.setattr(locality, "TRIED_WHOLE", 0)
+    monkeypatch.setattr(locality, "MOST_CELLS", 1000)
     network, cells = convolutions().eval(), []
     network.register_forward_hook(lambda _, __, output: cells.append(output[0, 0].numel()))
     fields = torch.randn(1, 2, 150, 150)
