@@ -10,7 +10,7 @@ No state is carried between batches but a buffer, so a gradient depends only on 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
 
@@ -26,6 +26,7 @@ MARGIN, LOST_MARGIN = 0.15, 0.45  # in widths of the range: allowed, and where a
 ROUNDING = torch.finfo(torch.float32).eps
 STEPS_PER_BATCH = 15  # of a free rollout, on average
 TRAINED_STATES, TRAINED_STEPS = 4, 4
+STEPS_PER_READ = 16  # of a free rollout, after which the host waits for the device
 GROWTH_BLOCKS = 8  # of a rollout, whose means must all rise for a field to be growing
 
 Step = Callable[[Tensor], Tensor]  # advances frames (states, history x channels, *grid)
@@ -89,20 +90,35 @@ class FreeRollout:
         norms: Tensor = torch.linalg.vector_norm(torch.cat(excesses), dim=1)
         return norms.mean() / math.sqrt(excesses[0].shape[1])
 
-    def _strayed_states(self, state: Tensor, steps: int) -> list[Tensor]:
+    def _strayed_states(self, start: Tensor, steps: int) -> list[Tensor]:
         """Return the states that lead to an excess within a few steps, unless the field grows."""
-        recent, strayed, moments = [state], [], []
-        for _ in range(steps):
-            state = infer(partial(self.step, state)).detach()
+        recent, strayed, moments = [start], [], []
+        for state, has_strayed in self._states(start, steps):
             cells = self._newest(state)[0].flatten(1)
             moments.append(torch.stack([cells.mean(dim=1), cells.var(dim=1, correction=0)]))
-            if self._excess(state, MARGIN).any():
+            if has_strayed:
                 strayed.append(recent[0])
-                if self._excess(state, LOST_MARGIN).any():
-                    break
             recent = [*recent, state][-TRAINED_STEPS:]
-        is_outside = self._excess(state, MARGIN)[0].flatten(1).any(dim=1)
+        is_outside = self._excess(recent[-1], MARGIN)[0].flatten(1).any(dim=1)
         return [] if self._grows(torch.stack(moments), is_outside) else strayed
+
+    def _states(self, state: Tensor, steps: int) -> Iterator[tuple[Tensor, bool]]:
+        """Yield each state and whether it has an excess, up to the first that is lost.
+
+        Until the host learns of that one, its step is repeated, so the network never gets it.
+        """
+        for first in range(0, steps, STEPS_PER_READ):
+            states, flags = [], []
+            for _ in range(min(STEPS_PER_READ, steps - first)):
+                following = infer(partial(self.step, state)).detach()
+                is_lost = self._excess(following, LOST_MARGIN).any()
+                states.append(following)
+                flags.append(torch.stack([self._excess(following, MARGIN).any(), is_lost]))
+                state = torch.where(is_lost, state, following)
+            for one, (has_strayed, ends) in zip(states, torch.stack(flags).tolist(), strict=True):
+                yield one, has_strayed
+                if ends:
+                    return
 
     def _grows(self, moments: Tensor, is_outside: Tensor) -> bool:
         """Return whether the variance of all channels, or each that is outside, grew steadily."""

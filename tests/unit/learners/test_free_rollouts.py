@@ -76,6 +76,28 @@ def test_a_constant_channel_does_not_end_the_rollout(rounding):
     assert loss_of(history, rounding) == loss_of(history) > 0
 
 
+def test_the_host_reads_only_between_blocks_of_steps(monkeypatch):
+    reads = []
+    for name in ("__bool__", "item", "tolist"):
+        read = getattr(torch.Tensor, name)
+        monkeypatch.setattr(torch.Tensor, name, lambda t, read=read: reads.append(1) or read(t))
+    assert loss_of(LEFT_ALONE["stationary"]) is None
+    assert 0 < len(reads) < 30
+
+
+@pytest.mark.parametrize("lost_at", [17, 24, 32])
+def test_a_rollout_ends_at_its_first_lost_state_which_is_never_advanced(lost_at):
+    times = []
+
+    def history(t):
+        times.append(t)
+        return channels((3 if t >= lost_at else 0.99**t) * WAVE, 0)
+
+    excess = (3 * WAVE).abs().sub(1.3).clamp(min=0)
+    assert loss_of(history) == pytest.approx(excess.square().mean().div(2).sqrt() / 4)
+    assert max(times) == lost_at
+
+
 def test_the_range_outlasts_a_batch_and_rollouts_come_at_a_fixed_cost():
     network = nn.Identity()
     add_range(network)
