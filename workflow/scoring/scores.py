@@ -115,8 +115,11 @@ def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: fl
     if not baselines:
         return f"{text}."
     best = min(baselines, key=baselines.__getitem__)
-    outcome = f"The model LOSES to: {', '.join(better)}." if better else "The model wins."
-    if not better and TIE * value >= baselines[best]:
+    beaten = [name for name, error in baselines.items() if TIE * value < error]
+    outcome = f"The model wins against: {', '.join(beaten)}."
+    if better:
+        outcome = f"The model LOSES to: {', '.join(better)}."
+    if not better and best not in beaten:
         return f"{text}. The model ties with {best}."
     if not (baselines[best] > 0 and math.isfinite(value)):
         return f"{text}. {outcome}"

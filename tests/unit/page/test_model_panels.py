@@ -82,7 +82,11 @@ def test_a_preview_has_a_bounded_size(shape):
 @pytest.mark.parametrize(
     ("value", "verdict"),
     [
-        (0.1, ". The model wins. Its error is 0.50 times that of the best baseline, nearest"),
+        (
+            0.1,
+            ". The model wins against: mean, nearest. Its error is 0.50 times that of the "
+            "best baseline, nearest",
+        ),
         (0.2, ". The model ties with nearest"),
         (math.nan, ". The model LOSES to: mean, nearest"),
     ],
