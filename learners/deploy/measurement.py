@@ -18,6 +18,8 @@ from learners.inference.surrogate import Surrogate
 from workflow.data.abilities.model_abilities import Draws, ModelAttributes, supports
 from workflow.data.abilities.patches import RIM, inside_rim
 from workflow.data.types import Array
+from workflow.data.windows.steps import INPUT
+from workflow.scoring.cost import describe_grid
 
 Runner = Callable[[Batch], dict[Output, Array]]
 TIMING_S, REPEATS = 1.0, (3, 30)  # per batch size: the time budget, and the fewest and most calls
@@ -49,7 +51,9 @@ def compare(
     table[SIZE] = {name: version.size_bytes for name, version in versions.items()}
     for size in sorted({1, _batch_size(timed)}):
         first = {name: array[:size] for name, array in timed.items()}
-        table[f"latency, batch of {size} [ms]"] = _latencies_ms(versions, first)
+        table[f"latency{_describe_cells(timed)}, batch of {size} [ms]"] = _latencies_ms(
+            versions, first
+        )
     total = sum(map(_batch_size, held_out))
     for batch in held_out:
         results = {name: version.run(batch) for name, version in versions.items()}
@@ -113,6 +117,14 @@ def _latencies_ms(versions: Mapping[str, Version], batch: Batch) -> dict[str, fl
             version.run(batch)
             times[name].append(time.perf_counter() - began)
     return {name: 1e3 * statistics.median(seconds) for name, seconds in times.items()}
+
+
+def _describe_cells(batch: Batch) -> str:
+    """Name the grid of a field's samples, which may be a patch or a box of the simulation's."""
+    if INPUT not in batch or batch[INPUT].ndim < 3:
+        return ""
+    cells = describe_grid(batch[INPUT].shape[2:])
+    return f" on a patch of {cells}" if RIM in batch else f" on {cells}"
 
 
 def _batch_size(batch: Batch) -> int:

@@ -11,9 +11,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 
 from learners.inference.surrogate import Surrogate
 from learners.networks import load_network
+from learners.runtime.devices import describe_device
 from workflow.data.abilities.context_arrays import context_of
 from workflow.data.arrays import locality
 from workflow.data.contract import DataContract
@@ -21,6 +23,7 @@ from workflow.data.types import Array
 from workflow.data.windows.rollout import latest_frame, masked_like
 from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.errors import DataError
+from workflow.scoring.cost import StepTimer, describe_threads
 from workflow.scoring.drift_and_power import DriftAndPower, table_lines
 from workflow.scoring.estimates import estimates_of, is_no_estimate
 from workflow.scoring.field_scores import (
@@ -36,7 +39,7 @@ from workflow.scoring.field_scores import (
 from workflow.scoring.field_scores import vrmse as vrmse
 from workflow.scoring.member_scores import Origin, by_member, varied_parameters
 from workflow.scoring.rollout_verdict import RolloutVerdict
-from workflow.scoring.rollouts import RolloutEvaluator
+from workflow.scoring.rollouts import RolloutEvaluator, Scored
 from workflow.scoring.scores import verdict
 from workflow.system.csv_cells import write_table
 from workflow.system.tracebacks import describe_error
@@ -79,6 +82,12 @@ class SamplePredictor:
         with self._surrogate.seeded(int(self._rng.integers(2**62))), _naming_shapes(batch):
             outputs = self._surrogate.results("predict", batch)
         return np.asarray(outputs[self._target])
+
+    def runtime(self) -> str:
+        """Return what the predictions run on."""
+        if "onnx" in self._surrogate.about:
+            return f"{describe_threads('CPU', torch.get_num_threads())}, onnxruntime"
+        return describe_threads(describe_device(self._surrogate.device), torch.get_num_threads())
 
     def is_stochastic(self, arrays: Arrays) -> bool:
         """Return whether the predictions for a sample differ by more than rounding."""
@@ -182,6 +191,9 @@ class FieldEvaluation:
         baselines: Arrays that estimate the target.
         steps: The length of the rollouts beyond the data; see `RolloutEvaluator.conclude`.
         **options: Those of `RolloutEvaluator`.
+
+    Attributes:
+        timer: Has the times of the single steps.
     """
 
     def __init__(
@@ -203,6 +215,7 @@ class FieldEvaluation:
         self._rollouts = RolloutEvaluator(
             self._predict_batch, history=history, horizon=horizon, unforced=interpolate, **options
         )
+        self.timer = StepTimer()
         self._floors = SpreadFloors()
         self._baselines = baselines
         self._steps = steps
@@ -230,15 +243,15 @@ class FieldEvaluation:
         cells: Cells = EQUAL_CELLS,
         origin: Origin | None = None,
         whole_spread: Sequence[float] = (),
-    ) -> None:
-        """Score a sample. `position` counts model steps along its trajectory and may skip some.
+    ) -> list[Scored]:
+        """Score a sample, and return the rollouts that have met it.
 
-        A sample that is not `scored` only starts or continues a rollout. A patch has the
-        `whole_spread` of its `Sample`.
+        `position` counts model steps along its trajectory and may skip some. A sample that is not
+        `scored` only starts or continues a rollout. A patch has the `whole_spread` of its `Sample`.
         """
         truth = arrays[self._target]
         inputs = {name: array for name, array in arrays.items() if name != self._target}
-        prediction = _stacked([self._predict(inputs) for _ in range(self._draws)])
+        prediction = _stacked([self._timed(inputs, truth) for _ in range(self._draws)])
         if prediction.shape[1:] != truth.shape:
             raise DataError(
                 f"The model predicts shape {prediction[0].shape}, but the target has {truth.shape}."
@@ -253,7 +266,7 @@ class FieldEvaluation:
             key = object() if POSITIONS in arrays else trajectory  # designs follow no time
             field = self._floors.true_field(key, truth, cells, whole_spread=whole_spread)
             self._score(1, truth, field, cells, prediction, estimates)
-            return
+            return []
         start = latest_frame(inputs[INPUT][None], self._history, len(truth))[0]
         valid = masked_like(start, truth)  # nothing is predicted where it was invalid
         field = self._floors.true_field(trajectory, valid, cells, start=start)
@@ -262,12 +275,17 @@ class FieldEvaluation:
             inputs, truth, trajectory, position, cells=cells, first=prediction
         )
         if not scored:
-            return
+            return met
         self._score(1, valid, field, cells, prediction, {"persistence": start, **estimates})
         for one in met:
             if one.steps > 1:
                 baselines = {"persistence": one.start, **estimates}
                 self._score(one.steps, one.truth, one.field, cells, one.draws, baselines)
+        return met
+
+    def _timed(self, inputs: Arrays, like: Array) -> Array:
+        with self.timer.timing(1, like.shape[1:]):
+            return self._predict(inputs)
 
     def _predict_batch(self, samples: Sequence[Arrays], like: Array) -> Array:
         if isinstance(self._predict, SamplePredictor):

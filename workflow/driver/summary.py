@@ -13,6 +13,7 @@ from typing import Any
 
 from workflow.data.types import Key, StreamState
 from workflow.driver.context import DataContext
+from workflow.driver.cost import step_cost
 from workflow.driver.folder import write_json
 from workflow.driver.monitoring.pipeline import Pipeline
 from workflow.errors import CheckpointError, DataError
@@ -97,6 +98,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
     producer_s = produced.get("wall_s", 0.0)
     stalled = produced["blocked_s"] / producer_s if producer_s else None
     rollout = run.validator.rollouts.verdict if losses else None
+    cost = step_cost(run)
     outlook = run.departure.outlook
     state = ingest.status.state if ingest else None
     return {
@@ -125,6 +127,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "validation": run.validator.facts(),
         **run.validator.scores(steps),
         "rollout": rollout.to_stored() if rollout else None,
+        "cost": cost.to_stored() if cost else None,
         "remedy": run.validator.remedy,
         "forgetting": {
             **run.validator.matrix.as_dict(),

@@ -32,6 +32,7 @@ from workflow.errors import DataError
 from workflow.migrations.configs import current_config
 from workflow.monitor.overview_reader import read_overview
 from workflow.monitor.run_stats import RunStats, numbers, sanitise, weak_phases
+from workflow.scoring.cost import StepCost
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import verdict
 from workflow.state.journal import Event, decode
@@ -421,6 +422,8 @@ class RunData:
             lines += [f"  {sentence}" for sentence in weak_phases(scores)]
             if rollout := RolloutVerdict.from_stored(summary["rollout"]):
                 lines += [f"  {sentence}" for sentence in rollout.sentences()]
+            if cost := StepCost.from_stored(summary.get("cost")):
+                lines += [f"  {sentence}" for sentence in cost.sentences()]
             if summary["remedy"]:
                 lines.append(f"  {summary['remedy']}")
         if self._tables.is_read:

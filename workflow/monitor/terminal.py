@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from workflow.monitor.curve import Sparkline
 from workflow.monitor.run_stats import RunStats, numbers, one_line, sanitise
+from workflow.scoring.cost import StepCost
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import Event, as_int, number
 from workflow.state.liveness import LivenessMonitor, RunStatus, read_summary
@@ -145,6 +146,8 @@ class LiveView:
             yield "baselines", ". ".join(tally.baselines.values())
         if verdict := tally.rollout_verdict():
             yield "rollouts", sanitise(" ".join(verdict.sentences()), 1000)
+        if cost := StepCost.from_stored((summary or {}).get("cost")):
+            yield "cost", sanitise(" ".join(cost.sentences()), 1000)
         if tally.remedy:
             yield "remedy", tally.remedy
         yield "forgetting", tally.forgetting_words()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Hashable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -45,10 +45,13 @@ class TrueField:
     where the truth is uniform, and infinite where the prediction is not finite.
 
     Attributes:
+        cells: How the cells count.
         own_spread: That of each channel and level, without any floor.
     """
 
     def __init__(self, truth: Array, cells: Cells = EQUAL_CELLS) -> None:
+        self.cells = cells
+        self._shape = truth.shape
         self._channels = len(truth) if truth.ndim > 1 else 1
         levels = truth.shape[1] if cells.by_level else 1
         self._rows = truth.reshape(self._channels * levels, -1)
@@ -73,6 +76,21 @@ class TrueField:
     def raise_spread_to(self, floor: Array) -> None:
         """Divide by at least this, and by more than rounding can cause. Uniform stays undefined."""
         self._spread = np.maximum(self.own_spread, np.fmax(floor, ROUNDINGS * self._rounding))
+
+    def within(self, block: Any) -> TrueField | None:
+        """Return the scorer of the cells `(..., *slices)`, or None if it has no valid cell.
+
+        It divides by the spread of the whole field, so that a quiet block has no huge error.
+        """
+        truth = self._rows.reshape(self._shape)[block]
+        if np.isnan(truth).all():
+            return None
+        weights = self.cells.weights
+        if weights is not None:
+            weights = np.broadcast_to(weights, self._shape[1:])[block]
+        part = TrueField(truth, self.cells._replace(weights=weights))
+        part._spread = self._spread
+        return part
 
     def vrmse(self, prediction: Array) -> Array:
         """Return the RMS error."""

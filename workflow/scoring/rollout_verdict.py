@@ -8,9 +8,10 @@ from dataclasses import asdict, dataclass
 from itertools import accumulate, takewhile
 from typing import Any, NamedTuple
 
+from workflow.scoring.error_spread import ErrorSpread
 from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE, counted
 
-VERSION = 2
+VERSION = 3
 SINCE_VERSION_2 = ("accurate_steps", "compared_steps", "compared", "tried", "wrong_sign")
 ACCURATE = 0.1  # VRMSE
 # When a wave returns to its start, persistence is briefly exact. So its error counts as at least
@@ -62,8 +63,10 @@ class RolloutVerdict:
         steps_in_range: The steps for which they are known to stay in the data's range.
         leaves_range: Whether one of them leaves it in the next step.
         wrong_sign: Whether a field becomes negative that never is in the data.
+        spread: That of the last errors, on a large grid.
         notes: Sentences on what limits these results.
-        version: In version 1, the only baseline was persistence, and any loss counted.
+        version: In version 1, the only baseline was persistence, and any loss counted. Version 2
+            had no `spread`.
     """
 
     accurate_steps: int = 0
@@ -76,6 +79,7 @@ class RolloutVerdict:
     steps_in_range: int = 0
     leaves_range: bool = False
     wrong_sign: bool = False
+    spread: ErrorSpread | None = None
     notes: tuple[str, ...] = ()
     version: int = VERSION
 
@@ -113,8 +117,9 @@ class RolloutVerdict:
 
     def sentences(self) -> list[str]:
         """State the verdict."""
-        own = [self._of_accuracy(), self._of_baselines(), self._of_recovery(), self._of_range()]
-        return [*filter(None, own), *self.notes]
+        of_errors = [self._of_accuracy(), self._of_baselines(), self._of_recovery()]
+        of_spread = self.spread.sentence() if self.spread else ""
+        return [*filter(None, [*of_errors, of_spread, self._of_range()]), *self.notes]
 
     def _of_accuracy(self) -> str:
         if not self.compared_steps:
@@ -166,6 +171,9 @@ class RolloutVerdict:
             stored[name] = stored[name] and stored[name]._asdict()
             if stored[name] and self.version == 1:
                 del stored[name]["mean"]
+        stored["spread"] = self.spread.to_stored() if self.spread else None
+        if self.version < 3:
+            del stored["spread"]
         if self.version == 1:
             return {name: value for name, value in stored.items() if name not in SINCE_VERSION_2}
         return stored
@@ -174,8 +182,9 @@ class RolloutVerdict:
     def from_stored(cls, stored: Any) -> RolloutVerdict | None:
         """Invert `to_stored`. Return None for anything else."""
         try:
-            if stored["version"] not in (1, VERSION):
+            if stored["version"] not in range(1, VERSION + 1):
                 return None
+            spread = stored.get("spread")
             return cls(
                 accurate_steps=int(stored.get("accurate_steps", 0)),
                 compared_steps=int(stored.get("compared_steps", 0)),
@@ -187,6 +196,7 @@ class RolloutVerdict:
                 steps_in_range=int(stored["steps_in_range"]),
                 leaves_range=bool(stored["leaves_range"]),
                 wrong_sign=bool(stored.get("wrong_sign")),
+                spread=ErrorSpread.from_stored(spread) if spread else None,
                 notes=tuple(map(str, stored["notes"])),
                 version=int(stored["version"]),
             )

@@ -19,8 +19,9 @@ import numpy as np
 
 from workflow.data.types import Array
 from workflow.data.windows.rollout import Rollout, latest_frame, masked_like
-from workflow.data.windows.steps import INPUT
+from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.data.windows.trajectories import FURTHEST, PlacedStep, SampleRollout
+from workflow.scoring.error_spread import LongestRollouts, errors_by_region
 from workflow.scoring.field_scores import EQUAL_CELLS, Cells, SpreadFloors, TrueField
 from workflow.scoring.range_watch import WIDEST, RangeWatch
 from workflow.scoring.rollout_verdict import ACCURATE, HorizonErrors, RolloutVerdict
@@ -37,6 +38,7 @@ BEYOND = 10  # the length of a rollout, over that of the data that it is compare
 SHORTEST = 100  # steps, however short that data is
 COMPARED = 4  # rollouts at least, which a single simulation provides by several starts
 LARGE_CELLS, CELL_STEPS = 2**16, 2**25  # a larger grid gets so many cells times steps
+SPREAD_CELLS = 2**14  # from which a verdict gives the spread of its errors
 CALL_CELLS, SAMPLE_CELLS = 2**11, 2**7  # that take as long as a call, and as each of its samples
 OF_LARGE_GRID = "Rollouts of so large a grid end with the data, unless --rollout gives their steps."
 OUT_OF_WORK = "The budget for rollouts ended before the data did; `billow evaluate` has no limit."
@@ -81,6 +83,7 @@ class RolloutEvaluator:
         restarts: The trajectories and positions at which a further rollout begins.
         apart: Whether the trajectories are too short and too random to show a trend.
         model_inputs: The arrays that the model reads; by default all.
+        is_large: Whether to give the spread of the errors, however few cells there are.
         on_progress: Gets a line at each step beyond the data.
 
     Attributes:
@@ -98,8 +101,12 @@ class RolloutEvaluator:
         restarts: Iterable[tuple[Hashable, int]] = (),
         apart: bool = False,
         model_inputs: Collection[str] = (),
+        is_large: bool = False,
         on_progress: Callable[[str], None] = lambda line: None,
     ) -> None:
+        self._is_large = is_large
+        self._is_mesh = False
+        self._longest = LongestRollouts()
         self._on_progress = on_progress
         self._model_inputs = model_inputs
         self._predict = predict
@@ -124,6 +131,7 @@ class RolloutEvaluator:
     def observe(self, inputs: Arrays, truth: Array, trajectory: Hashable, position: int) -> None:
         """Take a step of the data for its range and as a possible start, without predicting."""
         key = None if self._apart else trajectory
+        self._is_mesh = POSITIONS in inputs
         start = latest_frame(inputs[INPUT][None], self._history, len(truth))[0]
         self._watch.add_data(start, key, position - 1)
         self._watch.add_data(truth, key, position)
@@ -235,6 +243,7 @@ class RolloutEvaluator:
             steps_in_range=in_range,
             leaves_range=outside is not None,
             wrong_sign=negative is not None,
+            spread=self._longest.spread(),
             notes=tuple(dict.fromkeys(notes)),
         )
         return RolloutFindings(verdict, errors, frozenset(symptoms))
@@ -278,7 +287,12 @@ class RolloutEvaluator:
 
     def _examine(self, ended: SampleRollout) -> None:
         last = self._last_scored.pop(ended, None)
-        if last is not None and last.error >= ACCURATE:
+        if last is None:
+            return
+        if self._is_large or math.prod(last.truth.shape[1:]) >= SPREAD_CELLS:
+            regions = iter(()) if self._is_mesh else errors_by_region(last.field, last.draws)
+            self._longest.add(last.steps, last.error, regions)
+        if last.error >= ACCURATE:
             self._examined += 1
             self._symptoms.update(symptoms_of(last.draws[0], last.truth))
 

@@ -143,7 +143,7 @@ def test_a_run_whose_data_ends_at_its_step_limit_can_train_on(capsys):
 def test_the_commands_of_a_finished_run_work_and_a_plain_resume_simulates_nothing(capsys):
     assert main([*RUN, "--inline"]) == 0
     block = final_block(capsys.readouterr().out)
-    assert len(block.splitlines()) <= 19
+    assert len(block.splitlines()) <= 21
     assert "dropped" not in block
     steps = billow.load_run(FOLDER).summary["training_steps"]
     Path("starts").unlink()

@@ -27,7 +27,7 @@ ROOT = Path(__file__).parents[3]
 OF_TIME = {  # in a summary
     "wall_s", "first_step_s", "rates", "peak_memory_bytes", "learner_wait_fraction", "bottleneck",
     "producer_stall_fraction", "simulation_wait", "recording", "stream_queue", "bytes",
-    "checkpoint_bytes", "new_outputs",
+    "checkpoint_bytes", "new_outputs", "cost",
     "forgetting",  # exams are held when there is time
 }  # fmt: skip
 

@@ -277,6 +277,6 @@ def test_the_commands_after_a_run_read_its_frames(train, tmp_path, text):
             ("infer", done.folder, "--on", data, "--out", out / "predictions.bp5"),
         ):
             assert main([*map(str, words)]) == 0
-        (file,) = (out / "scores").glob("*.json")
+        (file,) = set((out / "scores").glob("*.json")) - {out / "scores/cost.json"}
         scores.append(json.loads(file.read_text())["one_step"])
     assert scores[0] == scores[1]

@@ -53,15 +53,18 @@ def test_whole_outputs_stay_within_the_reach_of_a_rollout():
     assert kept_of([0, 20, 7, 27]) == [7, 27]  # after a restart
 
 
-def own_errors(cells=...):
-    """Return the VRMSE by step of a rollout from the first whole output."""
+def own_rollout():
+    """Return the true and the predicted frames after the first whole output."""
     first = whole_outputs(list_checkpoints(Path("run"))[0])[0]
     steps = len(first.arrays["target"]) if first.arrays["target"].ndim == 4 else 1
     truth = kit.frames(80, first.arrays["input"].shape[1:])[first.iteration - steps :]
-    predicted = load().rollout(truth[None, :1], len(truth) - 1)[0, :, 0]
-    return np.array(
-        [kit.vrmse(*pair) for pair in zip(predicted[cells], truth[1:][cells], strict=True)]
-    )
+    return truth[1:], load().rollout(truth[None, :1], len(truth) - 1)[0, :, 0]
+
+
+def own_errors(cells=...):
+    """Return their VRMSE by step."""
+    truth, predicted = own_rollout()
+    return np.array([kit.vrmse(*pair) for pair in zip(predicted[cells], truth[cells], strict=True)])
 
 
 def assert_reported(errors):
@@ -83,6 +86,13 @@ def test_a_long_rollout_is_compared_on_the_whole_grid(monkeypatch, room_bytes):
     assert not verdict["notes"]
     evaluated = billow.evaluate("run", trust="tests")["verdict"]
     assert evaluated["beats"] == pytest.approx(verdict["beats"], rel=1e-3)
+    for spread in (verdict["spread"], evaluated["spread"]):
+        truth, predicted = (frames[spread["steps"] - 1] for frames in own_rollout())
+        squares = np.square(predicted - truth).reshape(4, 12, 4, 14).mean(axis=(1, 3))
+        errors = np.sqrt(squares / truth.var())
+        expected = {"number": 16, "low": errors.min(), "high": errors.max()}
+        assert spread["steps"] == verdict["compared_steps"]
+        assert spread["regions"] == pytest.approx(expected, rel=1e-3)
 
 
 @pytest.mark.medium
@@ -106,11 +116,22 @@ def test_a_region_has_the_rollout_of_the_whole_grid_and_is_named(monkeypatch, is
     for name in ("FINAL", "LONG"):
         monkeypatch.setattr(work_budget, name, work_budget.Share(0, 1.22e6))
     config = kit.config(0.01, grid=(200, 204), conserved=[])
-    verdict = billow.run(config, out="run", inline=True).summary["rollout"]
-    (note,) = verdict["notes"]
+    summary = billow.run(config, out="run", inline=True).summary
+    assert (summary["cost"]["grid"], summary["cost"]["model"]["estimated"]) == ([200, 204], True)
+    (note,) = summary["rollout"]["notes"]
     assert "about the cells y 92:108, x 94:110 of 200x204" in note
     assert_reported(own_errors(np.s_[:, 92:108, 94:110]))
     assert "the cells y 92:108" in events("learner/field")[-1]["label"]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "cells"), [([], "a patch of 16x16"), (["replay.augment=[]"], "48x56")]
+)
+def test_an_export_names_the_cells_of_its_latency(monkeypatch, capsys, overrides, cells):
+    monkeypatch.setattr("learners.deploy.measurement.TIMING_S", 0)
+    billow.run(kit.config(outputs=16), *overrides, out="run", inline=True)
+    assert main(["export", "run", "--out", "model.safetensors"]) == 0
+    assert f"latency on {cells} cells, batch of 1 [ms]" in capsys.readouterr().out
 
 
 @pytest.mark.medium

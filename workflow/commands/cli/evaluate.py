@@ -18,6 +18,7 @@ examples:
   billow simulate my.yaml --out unseen.bp5 seed=1001
   billow evaluate runs/khi-inversion-20260101-120000 --on unseen.bp5 --plot
   billow evaluate runs/a/checkpoints/step-000400 --on unseen.bp5 --trained-on seen.bp5 --draws 100
+  billow evaluate runs/a --on unseen.bp5 --coarse half-resolution.bp5
   billow evaluate model.onnx --on unseen.h5
 """
 
@@ -44,6 +45,16 @@ def add_options(command: argparse.ArgumentParser) -> None:
         metavar="N",
         help="steps per rollout of a field surrogate, also beyond the data (default: compare all "
         "validation samples, or 30 steps with --on, and try ten times as many)",
+    )
+    command.add_argument(
+        "--coarse",
+        type=Path,
+        nargs="+",
+        action="extend",
+        default=[],
+        metavar="DATA",
+        help="a cheaper solver's output to score beside the model, for each simulation of --on: "
+        "from the same start and at the same times, on a coarser grid",
     )
     command.add_argument(
         "--trained-on",
@@ -78,6 +89,7 @@ def run(options: argparse.Namespace) -> int:
         plot=options.plot,
         plain=options.plain,
         rollout=options.rollout,
+        coarse=options.coarse,
         trust=options.trust or (),
         allow_changed_code=options.allow_changed_code,
     )

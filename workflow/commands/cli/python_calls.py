@@ -148,6 +148,7 @@ def evaluate(
     on: DataLike = (),
     *,
     rollout: int | None = None,
+    coarse: DataLike = (),
     trained_on: DataLike = (),
     out: PathLike | None = None,
     draws: int = 20,
@@ -157,11 +158,11 @@ def evaluate(
 ) -> dict[str, Any]:
     """Score a run, a checkpoint or an export. The keywords are the flags of `billow evaluate`.
 
-    `on` and `trained_on` take paths, recorded runs and configs, which may be dicts.
+    `on`, `coarse` and `trained_on` take paths, recorded runs and configs, which may be dicts.
 
     Returns:
         The results, and the "folder" of their files. Those of a field are as in vrmse.json, so
-        `["rollout"]["model"]` is the error of its rollouts.
+        `["rollout"]["model"]` is the error of its rollouts. `["cost"]` is as in cost.json.
     """
     from workflow.commands.evaluation import evaluate as command
 
@@ -174,6 +175,7 @@ def evaluate(
         plot=plot,
         plain=False,
         rollout=rollout,
+        coarse=_listed(coarse),
         trust=plugins.package_names(trust),
         allow_changed_code=allow_changed_code,
     )

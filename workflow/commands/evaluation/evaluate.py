@@ -35,6 +35,7 @@ from workflow.system.progress import Progress
 
 TEST = "test"  # prefix of the stream names of --on
 TRAINING = "training"  # and of --trained-on
+COARSE = "coarse"
 
 
 # ---------------------------------------------------------------- data
@@ -98,6 +99,7 @@ def evaluate(
     plot: bool,
     plain: bool,
     rollout: int | None = None,
+    coarse: Sequence[Data] = (),
     trust: Sequence[str] = (),
     allow_changed_code: bool = False,
 ) -> dict[str, Any]:
@@ -113,6 +115,7 @@ def evaluate(
         plot: Also save figures, which requires matplotlib.
         plain: Print progress as plain lines.
         rollout: Steps per rollout of a field surrogate.
+        coarse: The output of a cheaper solver for each simulation of `data`, in the same forms.
         trust: Packages that an exported file or another user's run may import.
         allow_changed_code: Only warn if the model is no longer the trained one.
 
@@ -125,6 +128,10 @@ def evaluate(
         raise ConfigError(f"--draws must be at least 1, got {draws}.")
     if rollout is not None and rollout < 1:
         raise ConfigError(f"--rollout must be at least 1, got {rollout}.")
+    if coarse and not data:
+        raise ConfigError(
+            "--coarse needs the fine simulation from the same start. Pass it with --on."
+        )
     if plot and importlib.util.find_spec("matplotlib") is None:
         raise ConfigError(f"--plot: matplotlib is not installed. Run: {install_command('plot')}")
     is_export = source.is_file()
@@ -147,22 +154,22 @@ def evaluate(
     fields = predicts_fields(model, chain)
     if fields and trained_on:
         raise ConfigError("--trained-on is for the baselines of point-cloud models. Remove it.")
-    if not fields and rollout:
+    if not fields and (rollout or coarse):
         raise ConfigError(
             f"{type(model).__name__} is not a field surrogate (it does not predict an array "
-            "'target'), so it takes no --rollout."
+            f"'target'), so it takes no {'--rollout' if rollout else '--coarse'}."
         )
     on = ", ".join(map(str, as_paths(data))) or "its validation samples"
     screen.print(f"{trained.checkpoint}: training step {surrogate.about.get('step')}, on {on}")
     if not data and (losses := validation_losses(trained, surrogate)) is not None:
         screen.print(f"validation loss {losses.mean()['total']:.4g} on {losses.count} samples")
     if fields:
+        read = partial(read_simulations, chain=chain, trained=config, contract=trained.contract())
         return {"folder": folder} | evaluate_fields(
             trained,
             surrogate,
-            read_simulations(data, chain, config, TEST, contract=trained.contract())
-            if data
-            else None,
+            read(data, name=TEST) if data else None,
+            coarse=[*read(coarse, name=COARSE)] if coarse else [],
             draws=draws,
             folder=folder,
             horizon=rollout,

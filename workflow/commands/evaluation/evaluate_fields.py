@@ -6,6 +6,7 @@ import itertools
 import json
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -15,6 +16,12 @@ import numpy as np
 
 from transforms.fields import autoregressive_stage
 from workflow.commands.evaluation.checkpoint_samples import stored_held_out_samples, whole_outputs
+from workflow.commands.evaluation.coarse_outputs import CoarseSeries
+from workflow.commands.evaluation.coarse_solver import CoarseComparison, describe_comparison
+from workflow.commands.evaluation.evaluation_cost import (
+    report_cost,
+    with_simulation,
+)
 from workflow.commands.evaluation.trained import TrainedRun
 from workflow.config.loader import Config
 from workflow.data.abilities.context_arrays import without_context
@@ -32,15 +39,18 @@ from workflow.data.contract import DataContract
 from workflow.data.contract.extremes import by_channel
 from workflow.data.protocols import Transform
 from workflow.data.types import Sample
-from workflow.data.windows.steps import POSITIONS
+from workflow.data.windows.period import ANY_INTERVAL
+from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.data.windows.trajectories import FURTHEST, PlacedStep, Predict, place_steps
 from workflow.driver.folder import write_json
-from workflow.errors import DataError
+from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
+from workflow.ingest.local.offline import ReadReport
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.trained_chain import for_trained_model, may_augment, sample_spacing
 from workflow.ingest.local.unseen_data import Simulation
 from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.cost import StepCost, whole_grid
 from workflow.scoring.field_scores import levels_differ
 from workflow.scoring.member_scores import Origin
 from workflow.scoring.rollouts import further_starts
@@ -69,6 +79,8 @@ class _Data:
     history: int  # frames of the input, or 0 if the target is not their successor
     has_time_window: bool
     contracts: list[Callable[[], DataContract]]  # of the model, and then of each series so far
+    reports: list[ReadReport]  # of each series so far
+    stride: int
     is_test: bool  # other data than the run's validation samples
     are_whole_outputs: bool = False  # in place of patches
     restarts: Sequence[Any] = ()
@@ -90,13 +102,17 @@ def evaluate_fields(
     surrogate: Any,
     simulations: Iterable[Simulation] | None,
     *,
+    coarse: Sequence[Simulation],
     draws: int,
     folder: Path,
     horizon: int | None,
     plot: bool,
     screen: Progress,
 ) -> dict[str, Any]:
-    """Print, save and return the errors on `simulations` or, if None, on the validation samples."""
+    """Print, save and return the errors on `simulations` or, if None, on the validation samples.
+
+    `coarse` has a cheaper solver's output for each of the simulations, or nothing.
+    """
     from learners.evaluation.fields import FieldEvaluation, MeanLosses, SamplePredictor
 
     config, chain = trained.config, trained.stages
@@ -108,6 +124,10 @@ def evaluate_fields(
     steps = itertools.chain(iter([first]), data.steps)
     by_loss = MeanLosses(surrogate, target)
     has_no_vrmse = model.predicts_logits or _is_one_cell(first, target)
+    if coarse and (has_no_vrmse or not data.history or POSITIONS in first.arrays):
+        raise ConfigError(
+            "--coarse is for a model that predicts the next step of fields on a grid."
+        )
     if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
         return _evaluate_losses(by_loss, steps, folder, screen)
     predict = SamplePredictor(surrogate, target, config.seed)
@@ -129,6 +149,7 @@ def evaluate_fields(
         restarts=data.restarts,
         apart=data.apart,
         model_inputs=model.inputs or (),
+        is_large=data.are_whole_outputs,
         on_progress=lambda line: screen.turn(lambda: line),
         baselines=config.validation.baselines,
         interpolate=data.interpolate,
@@ -136,20 +157,49 @@ def evaluate_fields(
         extremes=by_channel(trained.extremes(), contract, target) if data.history else None,
     )
     has_members = first.sample.member is not None
+    grid = whole_grid(first.sample.box, first.arrays[target].shape[1:], is_patch=data.apart)
     del first  # which may be large
-    tally = _add_steps(evaluation, steps, data, chain, screen)
+    comparison = _comparison(coarse, trained, surrogate, data) if coarse else None
+    with ExitStack() as stack:
+        for series in comparison.series if comparison else ():
+            stack.enter_context(closing(series))
+        tally = _add_steps(evaluation, steps, data, chain, screen, comparison)
     repeated = trained.warn_of_overlap(tally.fingerprints, is_test=data.is_test)
     with screen:
         results = evaluation.results(_channel_names(data, chain))
     results |= {"samples": tally.counts.total(), "simulations": len(tally.counts)}
     results |= {"cells": tally.cells, "in_training_data": repeated}
     _print_results(results, evaluation.text(results), data, config, screen, has_members=has_members)
+    if comparison:
+        results["coarse"] = comparison.results(len(data.reports))
+        screen.print(describe_comparison(results["coarse"]))
     folder.mkdir(parents=True)
     evaluation.write(folder, results)
+    if data.history:  # in a file of its own, because it differs between equal evaluations
+        timing = evaluation.timer.result(grid)._replace(on=predict.runtime())
+        cost = StepCost(grid=grid, outputs=data.stride, model=timing)
+        results["cost"] = report_cost(
+            with_simulation(cost, data.reports, trained), comparison, screen
+        )
+        write_json(folder / "cost.json", results["cost"])
     if plot:
         evaluation.draw(folder, results)
     screen.print(f"written: {folder}: {', '.join(sorted(f.name for f in folder.iterdir()))}")
     return dict(results)
+
+
+def _comparison(
+    coarse: Sequence[Simulation], trained: TrainedRun, surrogate: Any, data: _Data
+) -> CoarseComparison:
+    chain, contract = for_trained_model(trained.stages), trained.contract()
+    window = autoregressive_stage(trained.stages)
+    assert window is not None
+    series = [CoarseSeries(one, chain, window, contract, trained.config.seed) for one in coarse]
+    _, interval_s = data.contracts[-1]().step or (0, 0.0)
+    if window.tolerance is None or window.tolerance == ANY_INTERVAL or not interval_s > 0:
+        raise ConfigError("--coarse pairs outputs by their times, so the model needs a time step.")
+    traits = traits_of(surrogate.network)
+    return CoarseComparison(series, traits, data.history, data.stride * interval_s)
 
 
 def _select_data(
@@ -160,6 +210,7 @@ def _select_data(
     history = window.history if window and target in window.makes() else 0
     contract = trained.contract()
     contracts = [lambda: contract]
+    reports: list[ReadReport] = []
     pipeline = partial(Pipeline, for_trained_model(chain), seed=config.seed, contract=contract)
     windows = pipeline().windows
     data = partial(
@@ -168,9 +219,11 @@ def _select_data(
         history=history,
         has_time_window=bool(windows and windows.history),
         contracts=contracts,
+        reports=reports,
+        stride=windows.stride if windows else 1,
     )
     if simulations is not None:
-        return data(steps=_steps_of(simulations, pipeline, contracts), is_test=True)
+        return data(steps=_steps_of(simulations, pipeline, contracts, reports), is_test=True)
     samples = _validation_samples(trained.validated)
     are_patches = RIM in samples[0].arrays
     are_whole_outputs = are_patches and history > 0
@@ -195,6 +248,7 @@ def _add_steps(
     data: _Data,
     chain: Sequence[Transform],
     screen: Progress,
+    comparison: CoarseComparison | None,
 ) -> _Tally:
     target, tally = data.target, _Tally()
     weights = CellWeights()
@@ -211,7 +265,7 @@ def _add_steps(
                 origin = origin._replace(time_s=np.nan)
             if step.sample.member and len(data.contracts) > 2:  # each series counts from 0
                 origin = origin._replace(simulation=f"{origin.simulation} of {step.sample.stream}")
-            evaluation.add(
+            met = evaluation.add(
                 arrays,
                 step.trajectory,
                 step.position,
@@ -220,6 +274,8 @@ def _add_steps(
                 origin=origin,
                 whole_spread=step.sample.whole_spread,
             )
+            if comparison:
+                comparison.add(step, len(data.reports) - 1, arrays[INPUT], met)
             tally.counts[step.simulation] += step.scored
             tally.fingerprints += [step.sample.fingerprint] * step.scored
             screen.turn(lambda: f"{tally.counts.total()} samples evaluated")
@@ -355,11 +411,13 @@ def _steps_of(
     simulations: Iterable[Simulation],
     make: Callable[..., Pipeline],
     contracts: list[Callable[[], DataContract]],
+    reports: list[ReadReport],
 ) -> Iterator[PlacedStep]:
-    """Yield the steps of each series, after adding what returns its contract to the list."""
+    """Yield the steps of each series, after listing its report and what returns its contract."""
     for i, series in enumerate(simulations):
         pipeline = make(where=series.path)
         contracts.append(pipeline.own_contract)
+        reports.append(series.report)
         samples = series.samples(pipeline)
         first = iter([*itertools.islice(samples, 1)])  # with which a time step is inferred
         spacing = sample_spacing((), pipeline.windows, pipeline.contract)

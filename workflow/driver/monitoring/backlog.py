@@ -11,6 +11,7 @@ from typing import NamedTuple
 from workflow.config.loader import Config
 
 SLACK = 0.1  # readers that are idle for this share of the time between two outputs keep up
+FEWEST_FREE = 3  # outputs without a backlog that show the simulation's own pace
 
 
 class Clocks(NamedTuple):
@@ -40,16 +41,30 @@ class BacklogMeter:
         self.total_s = 0.0
         self.behind_s = 0.0
         self.full_s = 0.0
+        self._has_kept_up = False  # in the latest interval
+        self._free_s = 0.0
+        self._free_outputs = 0
 
-    def note_output(self, clocks: Clocks) -> None:
+    def note_output(self, clocks: Clocks, outputs: int = 1) -> None:
         """Record that one or more outputs have arrived."""
         last = self._last or clocks
         self._last = clocks
         took = Clocks(*(now - before for now, before in zip(clocks, last, strict=True)))
         self.total_s += took.now
-        if min(took.free, took.idle) < SLACK * took.now:
+        is_behind = min(took.free, took.idle) < SLACK * took.now
+        if is_behind:
             self.behind_s += took.now
             self.full_s += took.full
+        elif self._has_kept_up:  # otherwise the earlier output was seen late
+            self._free_s += took.now
+            self._free_outputs += outputs
+        self._has_kept_up = took.now > 0 and not is_behind
+
+    def free_interval_s(self) -> float | None:
+        """Return the mean time between those outputs for which the run has waited, if enough."""
+        if self._free_outputs < FEWEST_FREE or self._free_s <= 0:
+            return None
+        return self._free_s / self._free_outputs
 
     def result(self) -> dict[str, object] | None:
         """Return the summary's `simulation_wait`, or None if no simulation is known to run."""

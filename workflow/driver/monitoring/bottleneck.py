@@ -94,6 +94,7 @@ class BottleneckMeter:
 
     def _note_output(self, now: float) -> None:
         ingest = self._run.ingest
+        outputs = max(1, ingest.in_flight.iterations - self._outputs)
         self._outputs = ingest.in_flight.iterations
         clocks = Clocks(
             now=now,
@@ -101,7 +102,7 @@ class BottleneckMeter:
             free=self._sampled["polling" if self._inline else "open"],
             idle=ingest.in_flight.idle_s / max(1, len(ingest.readers)),
         )
-        self._backlog.note_output(clocks)
+        self._backlog.note_output(clocks, outputs)
 
     def _warn_of_backlog(self) -> None:
         source = self._run.config.source
@@ -116,6 +117,10 @@ class BottleneckMeter:
         """Return the summary's entry of this name, as far as the readers can tell."""
         wait = self._backlog.result()
         return wait and {"version": simulation_wait.VERSION, **wait}
+
+    def free_interval_s(self) -> float | None:
+        """See `BacklogMeter.free_interval_s`."""
+        return self._backlog.free_interval_s()
 
     def write(self) -> None:
         """Write the result so far to the journal, if there is one."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import logging
+import multiprocessing
 import os
 import resource
 import signal
@@ -31,6 +32,7 @@ from workflow.ingest.ensemble.members import single_producer
 from workflow.ingest.ensemble.multiplexer import PAUSE_S, Multiplexer
 from workflow.runtime.executor import describe_process
 from workflow.state.journal import Journal
+from workflow.system.output_timer import OutputTimer, pace_fields
 from workflow.system.process.parent_death import exit_with_parent
 from workflow.system.process.signals import WARNINGS
 from workflow.system.tracebacks import print_fatal_error
@@ -73,7 +75,9 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
     producer = single_producer(config)
     iterations = producer.iterations(config.seed, hosting=Hosting.PROCESSES)
     journal.write("producer/load", epoch=options.epoch)  # may compile for a minute, once
-    frames = next(iterations, None)  # ranks start before the stream has threads of its own
+    timer = OutputTimer()
+    frames = timer.next(iterations)  # ranks start before the stream has threads of its own
+    computes_ahead = bool(multiprocessing.active_children())  # also while this process waits
     ranks = list(iterations.pids) if supports(iterations, HasRanks) else []
     journal.write("producer/start", pid=os.getpid(), ranks=ranks, epoch=options.epoch)
     stream = config.source.stream
@@ -99,9 +103,10 @@ def _produce(options: argparse.Namespace, journal: Journal) -> int:
                 time_s=frames[0].time_s,
                 wall_s=time.monotonic() - began,
                 **_counters(writer),
+                **pace_fields(None if computes_ahead else timer.pace()),
             )
             write_missed(journal, writer)
-            frames = next(iterations, None)
+            frames = timer.next(iterations)
         writer.close()
     except BaseException:
         writer.abandon()

@@ -30,6 +30,7 @@ from workflow.streams.files.queue import unfinished_reason
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact, contact_name, read_contact, writer_note_path
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
+from workflow.system.output_timer import OutputTimer, pace_fields
 from workflow.system.tracebacks import describe_error, is_explained
 from workflow.system.warning_spool import UNLISTED
 
@@ -391,6 +392,7 @@ class InlineSource(_BaseSource):
         )
         self._iterations: Iterator[tuple[Frame, ...]] | None = None
         self._why = ""  # why the producer failed
+        self._timer = OutputTimer()
         self._began = time.monotonic()
         self._journal = Journal(folder / "journal" / f"producer-{first}.jsonl", source="producer")
 
@@ -410,7 +412,7 @@ class InlineSource(_BaseSource):
         if self._iterations is None or self._stream.full():
             return
         try:
-            frames = next(self._iterations, None)
+            frames = self._timer.next(self._iterations)
         except Exception as e:  # break the stream, as a crashed producer process would
             if not is_explained(e):
                 log.exception("the producer failed", extra=UNLISTED)
@@ -434,6 +436,7 @@ class InlineSource(_BaseSource):
             time_s=frames[0].time_s,
             wall_s=time.monotonic() - self._began,
             **self._stream.stats(),
+            **pace_fields(self._timer.pace()),
         )
         write_missed(self._journal, self._stream)
 

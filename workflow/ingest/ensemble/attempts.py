@@ -30,8 +30,10 @@ from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
 from workflow.streams.sst.access import permissions
 from workflow.streams.sst.contact import read_contact
+from workflow.streams.sst.step_range import StepRange
 from workflow.streams.writers.arrays import ENGINE_PARAMETERS, OUTPUT, PARAMETERS
 from workflow.system.backoff import SEARCH_S, Backoff
+from workflow.system.output_timer import Pace
 from workflow.system.process.control_groups import usable_cores
 from workflow.system.process.spawn import spawn
 from workflow.system.processes import PYTHON, python_environment, user_environment
@@ -67,6 +69,9 @@ class Attempt(Protocol):
     def connect(self) -> None:
         """Open its live stream before its turn, if there is one yet."""
 
+    def final_pace(self) -> Pace | None:
+        """Return the pace that its process has left beside its stream, if any."""
+
     def poll(self) -> Output | None: ...
     def close(self) -> None: ...
 
@@ -93,6 +98,9 @@ class FeedAttempt:
 
     def connect(self) -> None:
         pass
+
+    def final_pace(self) -> Pace | None:
+        return None
 
     def poll(self) -> Output | None:
         output = self._feed.poll()
@@ -207,6 +215,9 @@ class ProcessAttempt:
             with suppress(BillowError):  # `poll` meets it again, and reports it
                 make = self._find(exited=False)
                 self._feed = None if make is None else self._open_feed(make)
+
+    def final_pace(self) -> Pace | None:
+        return StepRange(self._output).stored_pace() if self._output.suffix == ".sst" else None
 
     def poll(self) -> Output | None:
         try:

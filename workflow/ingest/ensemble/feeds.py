@@ -19,6 +19,7 @@ from workflow.streams.openpmd.labels import LABEL, decode_label
 from workflow.streams.openpmd.layout import LayoutStep
 from workflow.streams.openpmd.schema import PATCHES, Layout, stored_type
 from workflow.streams.openpmd.step import StreamWarnings
+from workflow.system.output_timer import Pace
 
 SCAN_S = 0.05  # interval between searches for a member's streams
 
@@ -28,7 +29,8 @@ class Output:
     """One output of a member, with its own iteration number and time.
 
     `content` is its `Layout`, or stands for one that a transform actor holds. If that has more
-    records than `digest` covers, `whole_digest` covers them all.
+    records than `digest` covers, `whole_digest` covers them all. A feed that computes the member
+    gives its `pace` so far.
     """
 
     iteration: int
@@ -37,19 +39,21 @@ class Output:
     parameters: Mapping[str, float]
     content: Any
     whole_digest: str | None = None
+    pace: Pace | None = None
 
     def repeats(self, digest: str) -> bool:
         """Return whether an earlier output with this digest had the same values."""
         return digest in (self.digest, self.whole_digest)
 
     @classmethod
-    def of(cls, layout: Layout) -> Output:
+    def of(cls, layout: Layout, pace: Pace | None = None) -> Output:
         return cls(
             iteration=layout.iteration,
             time=float(layout.attributes.get(BASE + "time", layout.iteration)),
             digest=_digest(layout),
             parameters=decode_label(layout.attributes.get(BASE + LABEL))[1],
             content=layout,
+            pace=pace,
         )
 
     def content_bytes(self) -> int:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from workflow.ingest.ensemble.design import MemberSpec
 from workflow.state.journal import Event, Journal, read_journal
+from workflow.system.output_timer import Pace
 
 MEMBER = "ensemble/member"
 OUTPUT = "ensemble/output"
@@ -33,6 +34,7 @@ class MemberState:
     outputs: int = 0  # published so far
     step: int = 0  # `Member.step` of the next output
     digest: str = ""  # of the last published output
+    pace: Pace | None = None
 
 
 class History:
@@ -51,6 +53,7 @@ class History:
             self.members.append(MemberState(MemberSpec(index=index, **fields)))
             self.turns.append(index)
         member = self.members[index]
+        member.pace = Pace.from_stored(event) or member.pace
         if event["event"] == OUTPUT:
             member.outputs += 1
             member.step = event["position"] + 1

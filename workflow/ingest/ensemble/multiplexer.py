@@ -42,6 +42,7 @@ from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.openpmd.labels import LABEL, encode_label
 from workflow.streams.openpmd.schema import SNAPSHOT, Layout
+from workflow.system.output_timer import Pace, pace_fields
 
 log = logging.getLogger(__name__)
 
@@ -271,8 +272,9 @@ class Multiplexer:
         if running.attempt.done:
             if not member.outputs:
                 raise DataError("it ended without output")
+            pace = running.attempt.final_pace()
             self._running.pop(member.spec.index).attempt.close()
-            self._report(member.spec, "done", member.attempt)
+            self._report(member.spec, "done", member.attempt, pace=pace)
         return output
 
     def _fail(self, member: MemberState, why: str) -> None:
@@ -315,6 +317,7 @@ class Multiplexer:
             own_time=output.time,
             position=step,
             digest=output.digest,
+            **pace_fields(output.pace),
         )
         given = self._arguments.of_member(spec)
         parameters = self._arguments.added_to({**given, **output.parameters})
@@ -323,7 +326,13 @@ class Multiplexer:
         )
 
     def _report(
-        self, spec: MemberSpec, state: str, attempt: int, why: str = "", process: int | None = None
+        self,
+        spec: MemberSpec,
+        state: str,
+        attempt: int,
+        why: str = "",
+        process: int | None = None,
+        pace: Pace | None = None,
     ) -> None:
         self._record(
             MEMBER,
@@ -337,6 +346,7 @@ class Multiplexer:
             total=self._size,
             why=why,
             process=process,
+            **pace_fields(pace),
         )
 
     def _record(self, event: str, **fields: Any) -> None:

@@ -17,6 +17,7 @@ from workflow.streams.generator import GeneratorProducer, is_generator
 from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import Layout
+from workflow.system.output_timer import OutputTimer
 from workflow.system.tracebacks import describe_error
 
 log = logging.getLogger(__name__)
@@ -37,11 +38,12 @@ class ProducerFeed:
         self._iterations = self._producer.iterations(member.seed, hosting=Hosting.INLINE)
         self._state = StreamState.RUNNING
         self._last: Layout | None = None
+        self._timer = OutputTimer()
 
     def poll(self) -> Output | None:
         try:
             with self.global_state.active():
-                frames = next(self._iterations, None)
+                frames = self._timer.next(self._iterations)
         except (Exception, SystemExit) as e:  # a plug-in may raise anything
             log.info("A member failed.", exc_info=True)
             raise NodeLost(describe_error(e)) from e
@@ -51,7 +53,7 @@ class ProducerFeed:
         copies = [replace(f, arrays={n: a.copy() for n, a in f.arrays.items()}) for f in frames]
         layout = build_layout(self._producer.series(), copies, "variable_based", last=self._last)
         self._last = replace(layout, variables={})
-        return Output.of(layout)
+        return Output.of(layout, self._timer.pace())
 
     def state(self) -> StreamState:
         return self._state

@@ -38,6 +38,7 @@ from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.streams.readers.copier import POLL_S
 from workflow.streams.readers.step_reader import StepReader
+from workflow.system.output_timer import Pace
 
 log = logging.getLogger(__name__)
 
@@ -120,11 +121,13 @@ class ReadReport:
         records: The records that any of the series had.
         missed: Iterations that were unreadable, or that the producer's queue discarded.
         lost: Whether the last main series ended without being closed.
+        paces: By member, if a config is simulated instead.
     """
 
     records: set[str] = field(default_factory=set)
     missed: int = 0
     lost: bool = False
+    paces: dict[int, Pace] = field(default_factory=dict)
 
 
 def read_iterations(

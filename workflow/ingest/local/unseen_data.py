@@ -292,7 +292,7 @@ def _simulate(
     warnings = StreamWarnings(name)
     intervals = OutputIntervals(selection.chain)
     with closing(
-        _members(config) if config.source.ensemble else _one_simulation(config)
+        _members(config, report) if config.source.ensemble else _one_simulation(config, report)
     ) as outputs:
         for output in outputs:
             arrival = open_layout(output, name, warnings)
@@ -301,22 +301,26 @@ def _simulate(
             yield selection.copy(arrival, intervals)
 
 
-def _one_simulation(config: Config) -> Generator[Layout]:
+def _one_simulation(config: Config, report: ReadReport) -> Generator[Layout]:
     only = MemberSpec(index=0, parameters={}, seed=config.seed, held_out=False)
     with closing(ProducerFeed(config.source.producer or {}, only)) as feed:
         while (output := feed.poll()) is not None:
+            if output.pace:
+                report.paces[0] = output.pace
             yield output.content
 
 
-def _members(config: Config) -> Generator[Layout]:
+def _members(config: Config, report: ReadReport) -> Generator[Layout]:
     with tempfile.TemporaryDirectory(prefix="billow-evaluate-") as folder:
         Path(folder, "journal").mkdir()
         with closing(Multiplexer(config, Path(folder), inline=True, steer=False)) as members:
             while not members.done:
                 if (published := members.poll()) is None:
                     time.sleep(PAUSE_S)
-                else:
-                    yield published.layout()
+                    continue
+                if published.output.pace:
+                    report.paces[published.member.index] = published.output.pace
+                yield published.layout()
 
 
 def source_config(header: Mapping[str, Any], name: str = "") -> Config:

@@ -210,6 +210,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
         "Validation metrics beside those of trivial models. Lower is better.",
     ),
     "rollouts": ("scores", "The model is fed its own output, from held-out states."),
+    "cost": ("scores", "Wall time. The simulation's waits for the run are left out."),
     "remedy": ("scores", "The change that is most likely to improve the model."),
     "ensemble": ("ensemble", "Simulations that feed this run."),
     "forgetting": ("forgetting", "Negative backward transfer indicates forgetting."),

@@ -2,6 +2,7 @@
 
 The range of steps tells a restart of the simulation from a new one. The numbers of outputs tell a
 run how many it has not received, also if they died with the simulation or its helper process.
+The pace tells it what the simulation costs.
 """
 
 from __future__ import annotations
@@ -15,19 +16,21 @@ from pathlib import Path
 
 from workflow.streams.sst.contact import contact_name
 from workflow.streams.sst.routes import NUMBER, PORT, integer_attributes
+from workflow.system.output_timer import Pace, pace_fields
 
 SUFFIX = ".steps"
-VERSION = 2  # the first had no "outputs"
+VERSION = 3  # the first had no "outputs", and the second no pace
 OPENINGS = 16  # of the stream, whose outputs the file lists
 
 
 class StepRange:
     """The first and last step of a stream's simulation across its jobs, and this job's outputs.
 
-    No error of the file system is raised.
+    `pace` returns that of this job. No error of the file system is raised.
     """
 
-    def __init__(self, stream: Path | str) -> None:
+    def __init__(self, stream: Path | str, pace: Callable[[], Pace | None] = lambda: None) -> None:
+        self._pace = pace
         self.file = Path(contact_name(stream) + SUFFIX)
         self._first = self._last = 0
         self._outputs: dict[str, int] = {}  # by `_opening`
@@ -61,7 +64,8 @@ class StepRange:
     def save(self) -> None:
         """Overwrite the open file, which costs a metadata server nothing."""
         steps = {"first": self._first, "last": self._last}
-        text = json.dumps({"version": VERSION, **steps, "outputs": self._outputs})
+        pace = pace_fields(self._pace())
+        text = json.dumps({"version": VERSION, **steps, "outputs": self._outputs, **pace})
         with suppress(OSError):
             if self._descriptor is None:
                 self._descriptor = os.open(self.file, os.O_WRONLY | os.O_CREAT, 0o666)
@@ -82,6 +86,13 @@ class StepRange:
         with suppress(OSError, ValueError, KeyError, TypeError):
             return int(json.loads(self.file.read_bytes())["outputs"][_opening(contact)])
         return 0
+
+    def stored_pace(self, since_s: float = 0.0) -> Pace | None:
+        """Read the simulation's pace, unless the file was last written before a `time.time`."""
+        with suppress(OSError, ValueError, AttributeError):
+            if self.file.stat().st_mtime >= since_s:
+                return Pace.from_stored(json.loads(self.file.read_bytes()))
+        return None
 
 
 def _opening(contact: str) -> str:

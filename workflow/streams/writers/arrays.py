@@ -21,6 +21,7 @@ from workflow.streams.openpmd.layout import build_layout, without_patches
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.writers.proxy import WriterSetup
 from workflow.streams.writers.simulation import SimulationWriter
+from workflow.system.output_timer import OutputTimer
 from workflow.system.processes import reserve_standard_descriptors
 
 if TYPE_CHECKING:
@@ -106,11 +107,14 @@ class Writer:
         self._last: Layout | None = None
         self._closed = False
         self._owner = os.getpid()
+        self._timer = OutputTimer()
         self._writer: AdiosWriter | SimulationWriter
         chosen = dict(engine_parameters or {})
         if self._live:
             chosen = json.loads(os.environ.get(ENGINE_PARAMETERS, "{}")) | chosen
-            self._writer = SimulationWriter(place, parameters=chosen, awaits_resume=wait)
+            self._writer = SimulationWriter(
+                place, parameters=chosen, awaits_resume=wait, pace=self._timer.pace
+            )
         else:
             reserve_standard_descriptors()
             self._writer = WriterSetup(engine="BP5", path=place, parameters=chosen).open()
@@ -149,6 +153,7 @@ class Writer:
             )
         if self._closed:
             raise StreamError("The writer is closed. Call write() inside the 'with' block.")
+        self._timer.stop()
         numbers = {n: v for n, v in self.parameters.items() if not isinstance(v, str)}
         series, frame = self._frames.build(
             step,
@@ -161,6 +166,7 @@ class Writer:
         layout = build_layout(series, [frame], "variable_based", last=self._last)
         self._writer.put_layout(without_patches(layout))
         self._last = replace(layout, variables={})
+        self._timer.start()
 
     def close(self) -> None:
         """Mark the simulation as complete, once the run has received all steps."""

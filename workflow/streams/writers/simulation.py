@@ -11,7 +11,7 @@ import logging
 import math
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -23,6 +23,7 @@ from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import FIRST_RUN, RunNotice, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
+from workflow.system.output_timer import Pace
 from workflow.system.process.stop_listener import StopListener
 from workflow.system.processes import started_at_s
 from workflow.system.warning_spool import UNLISTED
@@ -46,18 +47,26 @@ class SimulationWriter:
         path: The stream.
         parameters: ADIOS2's parameters.
         awaits_resume: Wait for a run that a signal has stopped or killed.
+        pace: Returns that of the simulation, for the run.
 
     Raises:
         StreamError: The path cannot be written, or another writer uses it.
     """
 
-    def __init__(self, path: Path, *, parameters: Mapping[str, str], awaits_resume: bool) -> None:
+    def __init__(
+        self,
+        path: Path,
+        *,
+        parameters: Mapping[str, str],
+        awaits_resume: bool,
+        pace: Callable[[], Pace | None] = lambda: None,
+    ) -> None:
         self._path = path
         self._setup = WriterSetup(engine="SST", path=path, parameters=parameters, gated=True)
         self._needs_reader = str(parameters.get("RendezvousReaderCount")) != "0"
         self._awaits_resume = awaits_resume and self._needs_reader
         self._note = RunStatusFile(path)
-        self._steps = StepRange(path)
+        self._steps = StepRange(path, pace)
         self._types = VariableTypes()
         self._old_note_at_s = self._find_old_note()
         self._has_begun = False

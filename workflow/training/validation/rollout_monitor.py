@@ -14,6 +14,7 @@ from workflow.data.types import Array, Sample
 from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.data.windows.trajectories import Spacing, place_of
 from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.cost import StepCost
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import COMPARED
 from workflow.scoring.symptoms import Symptom
@@ -39,7 +40,7 @@ class RolloutMonitor:
         extremes: Returns the lowest and highest value of each channel in the stream, if known.
         channels: Returns their names.
         traits: Returns those of the network.
-        verdict, symptoms, unused: The latest ones; see `RolloutResult`.
+        verdict, symptoms, unused, cost: The latest ones; see `RolloutResult`.
     """
 
     def __init__(self, model: object, journal: Journal, history: int) -> None:
@@ -58,6 +59,7 @@ class RolloutMonitor:
         self.symptoms: frozenset[Symptom] = frozenset()
         self.verdict: RolloutVerdict | None = None
         self.unused: Sequence[str] = ()
+        self.cost: StepCost | None = None
 
     def request(
         self,
@@ -104,6 +106,7 @@ class RolloutMonitor:
             notes.append(f"These are the weights of the best checkpoint, at step {best_step}.")
         self.verdict = replace(verdict, notes=tuple(notes))
         self.symptoms = result.findings.symptoms
+        self.cost = result.cost
         model = [math.nan] * errors[-1].steps
         persistence = [*model]
         for one in errors:

@@ -22,6 +22,7 @@ from workflow.errors import PayloadLost
 from workflow.monitor.previews.field_previews import channel_titles
 from workflow.monitor.previews.rollout_film import RolloutFilm
 from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.cost import StepCost, StepTimer, whole_grid
 from workflow.scoring.domain import Change
 from workflow.scoring.member_scores import Origin
 from workflow.scoring.rollouts import (
@@ -57,12 +58,14 @@ class RolloutResult:
     Attributes:
         unused: See `Declarations.unused`.
         problem: How a model of patches has failed on a larger grid.
+        cost: The time of their steps.
     """
 
     pictures: Pictures
     findings: RolloutFindings | None = None
     unused: Sequence[str] = ()
     problem: str = ""
+    cost: StepCost | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -111,7 +114,7 @@ class RolloutRequest(Deferred):
                 raise
             pictures = self.preview.apply(method)
             return RolloutResult(pictures, unused=unused, problem=describe_error(e))
-        return RolloutResult(rollouts.pictures(), findings, unused)
+        return RolloutResult(rollouts.pictures(), findings, unused, cost=rollouts.cost())
 
     def _change(self, sample: Sample) -> Change:
         history = self.spacing.history
@@ -130,6 +133,7 @@ class _Rollouts:
         self._request = request
         self._method = method
         self._calls = 0
+        self._timer = StepTimer()
         self._where = ""  # the scored cells, unless they are all
         self._preview = request.preview
         self._film: tuple[RolloutFilm, Origin] | None = None  # of the first rollout
@@ -191,6 +195,7 @@ class _Rollouts:
             restarts=restarts,
             apart=spacing.apart,
             model_inputs=request.model_inputs,
+            is_large=request.traits is not None,
         )
 
     def _follow(
@@ -238,6 +243,13 @@ class _Rollouts:
         if self._shown is None or rank > self._shown[0]:
             self._shown = rank, scored, origin
 
+    def cost(self) -> StepCost:
+        """Return the time of a step. The driver knows the device and the simulation."""
+        first, spacing = self._request.samples[0], self._request.spacing
+        own = first.arrays[INPUT].shape[1:]
+        grid = whole_grid(first.box, own, is_patch=spacing.apart)
+        return StepCost(grid=grid, outputs=spacing.stride, model=self._timer.result(grid))
+
     def pictures(self) -> Pictures:
         assert self._shown is not None
         _, scored, origin = self._shown
@@ -253,13 +265,14 @@ class _Rollouts:
     def _predict(self, batch: Sequence[Arrays], like: Array) -> Array:
         """Predict in physical units. A learner may expect a `target` among its arrays."""
         normalisation = self._request.normalisation
-        arrays = normalisation.gather([{**inputs, TARGET: like} for inputs in batch], history=0)
-        scoring_of(arrays).draw = self._calls
-        self._calls += 1
-        output = self._method(arrays).get(TARGET)
-        if output is None or output.shape != arrays[TARGET].shape:
-            raise _OtherShape
-        return np.asarray(normalisation.denormalise(TARGET, output))
+        with self._timer.timing(len(batch), like.shape[1:]):
+            arrays = normalisation.gather([{**inputs, TARGET: like} for inputs in batch], history=0)
+            scoring_of(arrays).draw = self._calls
+            self._calls += 1
+            output = self._method(arrays).get(TARGET)
+            if output is None or output.shape != arrays[TARGET].shape:
+                raise _OtherShape
+            return np.asarray(normalisation.denormalise(TARGET, output))
 
 
 def _spread_trajectories(steps: Sequence[PlacedStep]) -> list[list[PlacedStep]]:

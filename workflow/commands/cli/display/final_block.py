@@ -28,6 +28,7 @@ from workflow.monitor.wording import (
     intended_outcome,
     outcome_counts,
 )
+from workflow.scoring.cost import StepCost
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import verdict
 from workflow.state.checkpoint import INCOMPLETE, read_metadata, usable_checkpoints
@@ -136,6 +137,8 @@ def _validation(summary: Summary) -> Rows:
             yield "baselines", "\n".join([text, *weak_phases(scores)])
     if rollout := RolloutVerdict.from_stored(summary.get("rollout")):
         yield "rollouts", "\n".join(rollout.sentences())
+    if cost := StepCost.from_stored(summary.get("cost")):
+        yield "cost", "\n".join(cost.sentences())
     if remedy := summary.get("remedy"):
         yield "remedy", remedy
     if best := summary.get("best"):

@@ -1,0 +1,84 @@
+"""Collect the summary's `cost` from the final rollouts and from what the source has measured."""
+
+from __future__ import annotations
+
+import statistics
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+from workflow.config.source import SourceConfig
+from workflow.driver.context import DataContext
+from workflow.errors import DataError
+from workflow.ingest.ensemble.history import read_history
+from workflow.scoring.cost import StepCost, Timing, describe_threads
+from workflow.scoring.scores import counted
+from workflow.state.journal import Event
+from workflow.state.journal_reader import events_reversed
+from workflow.streams.sst.step_range import StepRange
+from workflow.system.output_timer import Pace
+
+
+def step_cost(run: DataContext) -> StepCost | None:
+    """Return None unless the final weights were rolled out."""
+    rollouts = run.validator.rollouts if run.losses else None
+    if not (rollouts and rollouts.verdict and rollouts.cost):
+        return None
+    device, *_ = run.training.hardware.get("devices") or ["CPU"]
+    on = describe_threads(device, run.plan.config.learners.thread_count)
+    cost = replace(rollouts.cost, model=rollouts.cost.model._replace(on=on))
+    if _reads_files(run.config.source):
+        return replace(cost, from_files=True)
+    return replace(cost, simulation=_simulation_time(run, cost.outputs))
+
+
+def _reads_files(source: SourceConfig) -> bool:
+    if source.producer is not None:
+        return str(source.producer.get("use")).startswith("producers.recording:")
+    if source.ensemble is not None:
+        return bool(source.ensemble.files)
+    return not source.simulation_can_wait
+
+
+def _simulation_time(run: DataContext, outputs: int) -> Timing | None:
+    """Prefer what the simulation's own process has measured to what the readers have seen."""
+    source = run.config.source
+    if source.ensemble is not None:
+        return _member_time(run.folder, outputs)
+    if source.contact is not None:
+        pace = StepRange(source.contact).stored_pace(since_s=run.began)
+        processes = ""
+    else:
+        pace = Pace.from_stored(_last_event(run.folder, "producer/iteration"))
+        ranks = len(_last_event(run.folder, "producer/start").get("ranks", ()))
+        processes = counted(ranks, "rank") if ranks else "1 process"
+    if pace is not None:
+        return Timing.of_pace(pace, outputs, processes)
+    if (interval_s := run.meter.free_interval_s()) is None:
+        return None
+    hosts = sorted({sample.box.host or "" for sample in run.validator.windows.samples()})
+    seen = Pace(interval_s, _describe_hosts(hosts))
+    return Timing.of_pace(seen, outputs, processes)._replace(estimated=True)
+
+
+def _member_time(folder: Path, outputs: int) -> Timing | None:
+    paces = [member.pace for member in read_history(folder).members if member.pace]
+    if not paces:
+        return None
+    hosts = _describe_hosts(sorted({pace.computed_on for pace in paces}))
+    mean = Pace(statistics.fmean(pace.compute_s for pace in paces), hosts)
+    return Timing.of_pace(mean, outputs, "1 member")
+
+
+def _describe_hosts(hosts: list[str]) -> str:
+    return "".join(hosts) if len(hosts) <= 1 else counted(len(hosts), "host")
+
+
+def _last_event(folder: Path, name: str) -> Event:
+    """Return the producer's newest, also of an earlier start, or no fields."""
+    files = (folder / "journal").glob("producer-*.jsonl")
+    for file in sorted(files, key=lambda file: -int(file.stem.removeprefix("producer-"))):
+        with suppress(OSError, DataError):
+            for _, event in events_reversed(file, [name]):
+                return event
+    return {}
