@@ -142,6 +142,8 @@ def test_tutorial_shows_the_real_final_block(tutorial):
     (shown,) = (code for _, code in blocks(TUTORIAL) if code.startswith("status "))
     output = next(text for text in tutorial[1] if "billow watch runs/first --page" in text)
     real = output[output.rindex("\nstatus ") + 1 :]
+    timings = r"takes \S+ \w+ \(CPU.*|the simulation took .*"
+    real, shown = (re.sub(timings, "", text) for text in (real, shown))
     score = r"\d+\.\d+(?:e-\d+)?"
     varying = rf"{score}|in \d+ s, on .*|digest \w+|\d+ MB written"
     assert re.sub(varying, "", real) == re.sub(varying, "", shown)

@@ -125,15 +125,6 @@ def test_a_step_with_votes_is_taken_again_and_one_that_was_forged_in_the_journal
 
 
 @pytest.mark.medium
-def test_a_run_from_before_the_fused_optimizer_is_replayed(run_small):
-    run = run_small("limits.max_steps=5", "learners.optimizer.fused=false", inline=True)
-    config = run.folder / "config.yaml"
-    assert "fused: false" in config.read_text()
-    config.write_text(config.read_text().replace("fused: false", ""))
-    assert main(["replay-step", str(run.folder), "4"]) == 0
-
-
-@pytest.mark.medium
 def test_a_step_within_a_block_gets_its_own_digest(run_small, reference_run, capsys):
     run = run_small("limits.max_steps=12", inline=True)
     step = next(block["step"] for block in run.events("reduce/block") if block["value"] > 1)

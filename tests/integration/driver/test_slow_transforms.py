@@ -33,7 +33,7 @@ def run_slow(run_light, small_yaml, ray_session):
         stages = config["transforms"]["chain"]
         stages[1]["change"] = "never"
         stages.insert(0, {"use": "tests.support.plugins.slow_stage:Slow", "seconds": seconds})
-        config["transforms"]["ahead"] = 1
+        config["transforms"]["prefetch"] = 1
         config["transforms"]["normaliser"]["groups"] = {"particles": [[0, 1, 2]]}
         config["learners"]["model"]["features"] = 3
         looks = {"on_turn": on_turn} if on_turn else {}
