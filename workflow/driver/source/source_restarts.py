@@ -18,6 +18,7 @@ from workflow.driver.source.sources import Source
 from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.reconcile import ArrivalOrder
 from workflow.runtime.waits import STALLED_S, with_start
 from workflow.state.events import LossCause
 from workflow.state.journal import Journal
@@ -75,6 +76,7 @@ class SourceSupervisor:
         self._extra_steps = 0  # from replay, while the producer was lost
         self._logged_generation = 0  # the last whose loss was logged
         self._counted: Contact | None = None  # the last stream whose unsent outputs were counted
+        self._counted_in: ArrivalOrder | None = None  # the generation that has its count
         self._warned_of_stalls: set[str] = set()  # by the missing secondary streams
 
         # Values of time.monotonic:
@@ -407,12 +409,16 @@ class SourceSupervisor:
     def _count_unsent_outputs(self) -> None:
         """Once the stream of a `Writer` is over, ask it how many outputs there should have been."""
         path, contact = self._config.source.contact, self._ingest.contact
-        if path is None or not self.source.live or contact == self._counted:
+        if path is None or not self.source.live or contact is None or not self._ingest.over():
             return
-        if contact is not None and self._ingest.over():
-            self._counted = contact
-            outputs = StepRange(contact.path).outputs_given(contact.text)
-            self._ingest.in_flight.order.ended_after(outputs)
+        order = self._ingest.in_flight.order
+        if contact == self._counted and self._counted_in is not None:
+            if self._counted_in.first or not order.first:
+                return
+            # The writer's death was seen before its first output, which the next generation got.
+            self._counted_in.ended_after(0)
+        self._counted, self._counted_in = contact, order
+        order.ended_after(StepRange(contact.path).outputs_given(contact.text))
 
     def _train_meanwhile(self) -> None:
         """Continue training from the replay buffers while the producer is lost."""
