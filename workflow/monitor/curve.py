@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from array import array
+from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -73,6 +74,15 @@ class BoundedCurve:
     def append(self, y: float) -> None:
         """Append a value whose x is the number of finite values before it."""
         self.add(self.newest + 1 if self._x else 0.0, y)
+
+    def truncate(self, x: float) -> None:
+        """Delete the points beyond `x`. They must have been added with non-decreasing x."""
+        kept = bisect_right(self._x, x)
+        if kept < len(self._x):
+            del self._x[kept:], self._y[kept:]
+            self.last = self._y[-1] if kept else None
+            self.newest = self._x[-1] if kept else -math.inf
+            self._filled = 1 if kept % 2 else self._section  # a full section stores two points
 
     @property
     def values(self) -> tuple[float, ...]:

@@ -25,6 +25,8 @@ CHARTS_EVERY_BYTES = 2**25  # between those with charts, or the size of the last
 class OverviewReader:
     """Follows a run's journal. After a rollback, its state is replaced by one without those events.
 
+    If another run takes the place of this one, it starts again with that run.
+
     Args:
         folder: The run folder.
         known: Bytes of each journal file, by name, whose events `each` does not report as new.
@@ -56,11 +58,6 @@ class OverviewReader:
         self.view = LiveView(folder)
         self.skipped_bytes = 0
 
-    @property
-    def broken(self) -> int:
-        """The number of unreadable journal lines."""
-        return self._tail.broken
-
     def read_bytes(self) -> int:
         """Return the bytes of journal that the state covers."""
         return self._tail.size()
@@ -80,6 +77,7 @@ class OverviewReader:
 
     def each(self) -> Iterator[tuple[Event, str | None, bool]]:
         """Read events; yield each with its line to display, if any, and whether it is new."""
+        self._forget_replaced_run()
         while True:
             self.load()
             tail = self._tail
@@ -93,6 +91,7 @@ class OverviewReader:
 
     def batches(self, size: int) -> Iterator[int]:
         """Read `size` events at a time, which is faster than `each`, and yield their number."""
+        self._forget_replaced_run()
         while True:
             self.load()
             events = self._tail.each()
@@ -130,6 +129,10 @@ class OverviewReader:
             self._charts_saved = self._tail.size()
             self._charts_bytes = self._save(Snapshot(self.overview, self.charts))
 
+    def _forget_replaced_run(self) -> None:
+        if self._tail.is_replaced():
+            self._tail, self._known, self._loaded = JournalTail(self._folder), {}, False
+
     def _reload(self) -> None:
         for name, offset in self._tail.offsets().items():
             self._known[name] = max(offset, self._known.get(name, 0))
@@ -164,6 +167,8 @@ class OverviewReader:
     def _save(self, snapshot: Snapshot) -> int:
         """Save a snapshot if possible, and return its size in bytes."""
         try:
+            if self._tail.is_replaced():  # it would pass for a snapshot of the new run
+                return 0
             return self._snapshots.save(snapshot, self._tail)
         except OSError as e:  # a read-only folder or a full disk
             log.debug("%s: cannot save a snapshot: %s", self._folder, e)

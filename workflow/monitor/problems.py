@@ -1,4 +1,4 @@
-"""The faults and warnings with which the page and the HTML report begin."""
+"""The faults and warnings with which the page begins."""
 
 from __future__ import annotations
 
@@ -11,9 +11,11 @@ from workflow.monitor.diagnosis.report import Incident, stored_diagnosis
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.run_stats import EnsembleProgress, RunWarning, sanitise
 from workflow.monitor.wording import counted
+from workflow.state.checkpoint import list_checkpoints
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import as_int
-from workflow.state.liveness import RunStatus
+from workflow.state.liveness import RunStatus, is_inline
+from workflow.system.commands import billow_command
 from workflow.system.credentials import hide_in_text
 
 MAX_MEMBERS = 20  # failed ones that are listed
@@ -30,27 +32,28 @@ def list_problems(
     overview: RunOverview,
     status: RunStatus,
     summary: Mapping[str, Any] | None,
-    folder: Path | None = None,
+    folder: Path,
 ) -> list[Problem]:
     """Return what went wrong in a run so far, the most serious first.
 
     A fault also leaves warnings, and an incident in the diagnosis of `folder`. It is listed once.
     """
-    faults = [*_faults(overview, status, summary or {})]
+    faults = [*_faults(overview, status, summary or {}, folder)]
     warnings = [
         warning.words()
         for warning in overview.tally.warnings.kinds.values()
         if not _is_about_fault(warning, overview)
     ]
-    if folder is not None:
-        warnings += _other_incidents(overview, status, folder)
+    warnings += _other_incidents(overview, status, folder)
     return [
         *(Problem("fault", hide_in_text(text)) for text in faults),
         *(Problem("warning", hide_in_text(text)) for text in warnings),
     ]
 
 
-def _faults(overview: RunOverview, status: RunStatus, summary: Mapping[str, Any]) -> Iterator[str]:
+def _faults(
+    overview: RunOverview, status: RunStatus, summary: Mapping[str, Any], folder: Path
+) -> Iterator[str]:
     tally = overview.tally
     processes = [*overview.lost.listed]
     if status.state in ("failed", "lost"):
@@ -59,6 +62,8 @@ def _faults(overview: RunOverview, status: RunStatus, summary: Mapping[str, Any]
         if processes and processes[-1].why and processes[-1].why in text:
             fatal = processes.pop()
             text = f"{fatal.name} was lost at step {fatal.step}. Not recovered. {text}"
+        if status.state == "lost" and status.over and folder.exists():
+            text = f"{text.rstrip('.')}. {_how_to_resume(folder)}"
         yield text
     if divergence := describe_divergence(summary):
         yield f"Training {sanitise(divergence)}."
@@ -78,6 +83,16 @@ def _faults(overview: RunOverview, status: RunStatus, summary: Mapping[str, Any]
         yield f"{text}{_cause(lost.why)}. {lost.outcome(tally.steps, status)}"
 
 
+def _how_to_resume(folder: Path) -> str:
+    if (folder / "job").is_dir():
+        return f"To resume it, repeat its `billow submit` with --out {folder} --continue."
+    flags = ["--inline"] if is_inline(folder) else []
+    if list_checkpoints(folder):
+        return f"To resume it: {billow_command('run', '--resume', str(folder), *flags)}"
+    again = [str(folder / "config.yaml"), "--out", str(folder), "--continue", *flags]
+    return f"It has no checkpoint. To start it again: {billow_command('run', *again)}"
+
+
 def _cause(why: str) -> str:
     return f": {why.rstrip('.')}" if why else ""
 
@@ -89,7 +104,7 @@ def _failed_members(ensemble: EnsembleProgress, status: RunStatus) -> Iterator[s
     for member in members[:MAX_MEMBERS]:
         if member in given_up:
             outcome = "Not recovered: it has no attempt left."
-        elif member not in ensemble.unfinished:
+        elif ensemble.states[member] == "done":
             outcome = "Recovered: a later attempt finished."
         elif status.over:
             outcome = "Not recovered before the run ended."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import math
 import time
 from collections import Counter, deque
@@ -11,6 +12,7 @@ from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any
 
+from workflow.data.progressions import Progressions
 from workflow.migrations.journals import warning_kind
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
@@ -27,7 +29,7 @@ from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
-from workflow.state.journal import ACTORS, Event, as_int, number
+from workflow.state.journal import ACTORS, RESUME, Event, as_int, number
 from workflow.state.ledger_entries import ByteCounts
 from workflow.state.simulation_wait import describe_wait
 from workflow.system.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
@@ -41,6 +43,15 @@ NOT_OPEN = "not open yet"
 COMPILING = f"{NOT_OPEN}, the producer is loading or compiling"
 LOADING = "the source and the model to load"
 NOTED = ("learner", "node", "value", "signal")  # fields included in an event's note
+SUMMARY_COUNTS = {  # the key in summary.json, by attribute of `RunStats`
+    "produced": "frames_produced",
+    "seen": "frames_seen",
+    "lost": "frames_lost",
+    "samples": "samples",
+    "steps": "training_steps",
+    "skipped": "updates_skipped",
+    "restarts": "restarts",
+}
 
 
 class DigestTracker:
@@ -70,26 +81,31 @@ class DigestTracker:
 
 
 class EnsembleProgress:
-    """The state of each member of an ensemble."""
+    """The state of each member of an ensemble. One that a run has left unfinished is "stopped"."""
 
-    STATES = ("done", "running", "retrying", "failed")
+    STATES = ("done", "running", "retrying", "failed", "stopped")
+    ACTIVE = ("running", "retrying")
 
     def __init__(self) -> None:
         self.total = 0
         self.counts = dict.fromkeys(self.STATES, 0)
+        self.states: dict[int, str] = {}
         self.unfinished: dict[int, list[str]] = {}  # member -> state, attempt, use, parameters
         self.failures: dict[int, tuple[str, str]] = {}  # member -> parameters, latest reason
-        self._states: dict[int, str] = {}
+        self.iteration = -1  # the latest one that a member has produced
+        # That iteration, by member, at its start, its latest event and its first failure
+        self._started_at: dict[int, int] = {}
+        self._changed_at: dict[int, int] = {}
+        self._failed_at: dict[int, int] = {}
 
     def add(self, event: Event) -> None:
         member, state = as_int(event.get("member")), str(event.get("state"))
         if member is None or state not in self.STATES:
             return
-        if member in self._states:
-            self.counts[self._states[member]] -= 1
-        self._states[member] = state
-        self.counts[state] += 1
-        self.total = max(as_int(event.get("total")) or self.total, len(self._states))
+        self._set_state(member, state)
+        self._started_at.setdefault(member, self.iteration)
+        self._changed_at[member] = self.iteration
+        self.total = max(as_int(event.get("total")) or self.total, len(self.states))
         self.unfinished.pop(member, None)
         if state != "done":
             values = numbers(event.get("parameters"))
@@ -102,6 +118,44 @@ class EnsembleProgress:
         if state in ("retrying", "failed"):
             why = sanitise(" ".join(str(event.get("why") or "").split()), MAX_CHARACTERS)
             self.failures[member] = (self.unfinished[member][-1], why)
+            self._failed_at.setdefault(member, self.iteration)
+
+    def stop(self) -> None:
+        """Mark the members that are running or retrying as stopped."""
+        for member, state in self.states.items():
+            if state in self.ACTIVE:
+                self._set_state(member, "stopped")
+
+    def stopped(self) -> EnsembleProgress:
+        """Return a copy in which no member is active."""
+        progress = copy.copy(self)
+        progress.counts, progress.states = dict(self.counts), dict(self.states)
+        progress.unfinished = dict(self.unfinished)
+        progress.stop()
+        return progress
+
+    def rewind(self, after: int) -> None:
+        """Undo what followed an iteration, like `workflow.ingest.ensemble.history.read_history`."""
+        self.iteration = after
+        self.stop()
+        for member, state in [*self.states.items()]:
+            if self._failed_at.get(member, -math.inf) >= after:
+                del self.failures[member], self._failed_at[member]
+            changed_at = self._changed_at[member]
+            if self._started_at[member] > after:
+                self.counts[self.states.pop(member)] -= 1
+                self.unfinished.pop(member, None)
+                del self._started_at[member]
+            elif changed_at > after or (changed_at == after and state == "failed"):
+                self._set_state(member, "stopped")
+
+    def _set_state(self, member: int, state: str) -> None:
+        if member in self.states:
+            self.counts[self.states[member]] -= 1
+        self.states[member] = state
+        self.counts[state] += 1
+        if member in self.unfinished:
+            self.unfinished[member] = [state, *self.unfinished[member][1:]]
 
     def words(self) -> str:
         others = "".join(f", {n} {state}" for state in self.STATES[1:] if (n := self.counts[state]))
@@ -150,6 +204,7 @@ class RunStats:
     def __init__(self) -> None:
         self.first_t: float | None = None
         self.last_t: float | None = None
+        self.paused_s = 0.0  # before resumes
         self.stream_state = NOT_OPEN
         self.producer = ""
         self.iteration: int | None = None
@@ -188,8 +243,7 @@ class RunStats:
         self._source_length: int | None = None  # iterations
         self.notes: deque[str] = deque(maxlen=NOTES)
         self._epoch: int | None = None  # the producer's restart generation
-        self._made: dict[int | None, int] = {}  # generation -> number of iterations produced
-        self._since_producer_start = 0  # iterations since the producer last started
+        self._made: dict[int | None, Progressions] = {}  # the iterations of each generation
         self._losses: dict[str, list[Terms]] = {}  # by micro-batch, at step `_loss_step`
         self._loss_step: int | None = None
         self._starting = True  # until the first step after a start or a resume
@@ -199,8 +253,10 @@ class RunStats:
     def add(self, event: Event) -> str | None:
         """Process an event, and return a line to display if it is notable."""
         self.first_t = event["t"] if self.first_t is None else self.first_t
-        self.last_t = event["t"]
         name = event["event"]
+        if name == RESUME and self.last_t is not None:
+            self.paused_s += max(0.0, event["t"] - self.last_t)
+        self.last_t = event["t"]
         if name in _TAKE:
             _TAKE[name](self, event)
         if not _notable(name):
@@ -218,8 +274,22 @@ class RunStats:
         self.lost -= alone.lost
         self.bytes -= alone.bytes
         self.only_inputs -= alone.only_inputs
+        self.skipped_frames -= alone.skipped_frames
         for who, boxes in alone.dropped.items():
             self.dropped -= Counter({who if who in self.dropped else "others": boxes})
+
+    def final(self, summary: Mapping[str, Any] | None) -> RunStats:
+        """Return a copy for a run that is over: nothing runs, and the summary's counts hold."""
+        tally = copy.copy(self)
+        tally.ensemble = self.ensemble.stopped()
+        if self.stream_state == "running":
+            tally.stream_state = "not read to its end"
+        if self.producer in ("running", "restarted", "reconnected"):
+            tally.producer = ""
+        for name, key in SUMMARY_COUNTS.items():
+            if (count := as_int((summary or {}).get(key))) is not None:
+                setattr(tally, name, count)
+        return tally
 
     # ------------------------------------------------------------ formatting
 
@@ -248,11 +318,10 @@ class RunStats:
         where = "" if self.iteration is None else f", iteration {self.iteration}"
         return self.stream_state + where + (f"; producer {self.producer}" if self.producer else "")
 
-    def frame_words(self, settled_lost: int = 0) -> str:
-        """Describe the frame counts. `settled_lost` includes losses known only to the summary."""
+    def frame_words(self) -> str:
         words = f"{self.seen} seen"
-        if self.produced:
-            words = f"{self.produced} produced, " + words
+        if self.produced:  # an output can be read as several tiles
+            words = f"{max(self.produced, self.seen)} produced, " + words
         if self.only_inputs:
             words += f", {self.only_inputs.total()} {OUTCOMES['inputs']}"
         if self.skipped_frames:
@@ -260,7 +329,7 @@ class RunStats:
         if dropped := self.dropped - self.only_inputs - self.skipped_frames:
             by = ", ".join(f"{who} {n}" for who, n in dropped.most_common(4))
             words += f", {dropped.total()} dropped (by {by})"
-        return words + f", {max(self.lost, settled_lost)} lost"
+        return words + f", {self.lost} lost"
 
     def sample_words(self) -> str:
         if not self.fill:
@@ -317,6 +386,7 @@ class RunStats:
         self.remaining.mark(event["t"], self.steps, done)
 
     def _run_end(self, event: Event) -> None:
+        self.ensemble.stop()
         self._close_loss()
 
     def _simulation_wait(self, event: Event) -> None:
@@ -351,10 +421,12 @@ class RunStats:
     def _producer_iteration(self, event: Event) -> None:
         """Count produced boxes, except those recomputed after a resume."""
         self.boxes = self.boxes or _count(event)  # until one arrives, as tiles may replace them
-        self._since_producer_start += 1
-        if self._since_producer_start > self._made.get(self._epoch, 0):
+        if self._epoch not in self._made:
+            self._made[self._epoch] = Progressions()
+        made, step = self._made[self._epoch], step_of(event)
+        if step is not None and step not in made:
+            made.add(step)
             self.produced += _count(event)
-            self._made[self._epoch] = self._since_producer_start
 
     def _producer_load(self, event: Event) -> None:
         if self.stream_state == NOT_OPEN:
@@ -362,7 +434,6 @@ class RunStats:
 
     def _producer_start(self, event: Event) -> None:
         self.producer, self._epoch = "running", as_int(event.get("epoch"))
-        self._since_producer_start = 0
         if self.stream_state == COMPILING:
             self.stream_state = NOT_OPEN
 
@@ -460,6 +531,14 @@ class RunStats:
 
     def _ensemble_member(self, event: Event) -> None:
         self.ensemble.add(event)
+
+    def _ensemble_output(self, event: Event) -> None:
+        if (iteration := as_int(event.get("iteration"))) is not None:
+            self.ensemble.iteration = iteration
+
+    def _ensemble_rewind(self, event: Event) -> None:
+        if (after := as_int(event.get("after"))) is not None:
+            self.ensemble.rewind(after)
 
     def _warning(self, event: Event) -> None:
         self.warnings.add(event)
@@ -598,6 +677,8 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "validation/rollout": RunStats._rollout,
     "validation/remedy": RunStats._remedy,
     "ensemble/member": RunStats._ensemble_member,
+    "ensemble/output": RunStats._ensemble_output,
+    "ensemble/rewind": RunStats._ensemble_rewind,
     WARNING: RunStats._warning,
     "dataset/step": RunStats._reduce_update,
     "stream/state": RunStats._stream_state,

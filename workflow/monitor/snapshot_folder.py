@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from workflow.data.progressions import Progressions
 from workflow.monitor import curve, lost_processes, remaining, run_stats, step_loss
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.snapshots import OtherVersion, SectionFormat, read_header, write_header
@@ -29,6 +30,7 @@ CHART_SNAPSHOTS = 3  # that are kept; each can take hundreds of MB
 OVERVIEW_FORMAT = SectionFormat(
     RunOverview,
     (
+        Progressions,
         curve.BoundedCurve,
         forgetting.ForgettingMatrix,
         forgetting.ForgettingRow,

@@ -119,6 +119,8 @@ class _Encoder:
         if isinstance(value, dict):
             pairs = [[self.encode(key), self.encode(item)] for key, item in value.items()]
             return ["Counter" if isinstance(value, Counter) else "dict", *pairs]
+        if isinstance(value, range):
+            return ["range", value.start, value.stop, value.step]
         if isinstance(value, deque):
             return ["deque", value.maxlen, *map(self.encode, value)]
         kind = type(value).__name__
@@ -157,6 +159,8 @@ class _Decoder:
         if kind in ("dict", "Counter"):
             pairs = {self.decode(key): self.decode(value) for key, value in rest}
             return Counter(pairs) if kind == "Counter" else pairs
+        if kind == "range":
+            return range(*rest)
         if kind == "deque":
             return deque(map(self.decode, rest[1:]), maxlen=rest[0])
         return SEQUENCES[kind]([*map(self.decode, rest)])

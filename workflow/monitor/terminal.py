@@ -57,7 +57,8 @@ class LiveView:
 
     def one_line(self) -> str:
         """Return the run's progress as one plain line."""
-        tally, state = self.tally, self.state(time.time())
+        state = self.state(time.time())
+        tally = self.tally.final(read_summary(self._folder)) if state.over else self.tally
         parts = [
             state.word,
             f"stream {tally.stream_state}",
@@ -111,18 +112,16 @@ class LiveView:
 
     def rows(self, state: RunStatus | None = None) -> Iterator[tuple[str, str]]:
         """Yield the view as (label, text) pairs, by default with the run's own status."""
-        tally, state = self.tally, state or self.state(time.time())
-        yield (
-            "state",
-            f"{state.word}: {one_line(state.why)}" + _format_duration(tally.first_t, tally.last_t),
-        )
+        state = state or self.state(time.time())
         summary = read_summary(self._folder) if state.over else None
+        tally = self.tally.final(summary) if state.over else self.tally
+        yield "state", f"{state.word}: {one_line(state.why)}{_format_duration(tally)}"
         if state.state == "running" and (remaining := tally.remaining.words()):
             yield "remaining", remaining
         yield "stream", ("last known: " if state.over else "") + tally.stream_words()
         if tally.ensemble.total:
             yield "ensemble", tally.ensemble.words()
-        yield f"{tally.noun}s", tally.frame_words(_summary_int(summary, "frames_lost"))
+        yield f"{tally.noun}s", tally.frame_words()
         yield "data", str(tally.bytes)
         if tally.plasma:
             yield "plasma", tally.plasma
@@ -167,11 +166,6 @@ class LiveView:
             yield "divergence", sanitise(message)
 
 
-def _summary_int(summary: dict[str, Any] | None, key: str) -> int:
-    value = (summary or {}).get(key)
-    return value if isinstance(value, int) else 0
-
-
 def _format_summary(summary: dict[str, Any], noun: str) -> str:
     first, last = summary.get("loss_first"), summary.get("loss_last")
     words = [
@@ -195,5 +189,7 @@ def _number(value: object) -> str:
     return "-"
 
 
-def _format_duration(first: float | None, last: float | None) -> str:
-    return "" if first is None or last is None else f", {last - first:.0f} s of events"
+def _format_duration(tally: RunStats) -> str:
+    if tally.first_t is None or tally.last_t is None:
+        return ""
+    return f", {tally.last_t - tally.first_t - tally.paused_s:.0f} s of events"

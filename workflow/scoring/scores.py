@@ -123,8 +123,13 @@ def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: fl
         return f"{text}. The model ties with {best}."
     if not (baselines[best] > 0 and math.isfinite(value)):
         return f"{text}. {outcome}"
-    ratio = value / baselines[best]
-    return f"{text}. {outcome} Its error is {ratio:.2f} times that of the best baseline, {best}."
+    ratio = format_ratio(value / baselines[best])
+    return f"{text}. {outcome} Its error is {ratio} times that of the best baseline, {best}."
+
+
+def format_ratio(ratio: float) -> str:
+    """Format a ratio of errors with two decimals, or two digits if it is far from 1."""
+    return f"{ratio:.2f}" if 0.1 <= ratio < 1000 else f"{ratio:.2g}"
 
 
 def counted(count: int, noun: str) -> str:

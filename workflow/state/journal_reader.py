@@ -30,6 +30,7 @@ from workflow.state.journal import (
     decode,
     is_rollback,
     journal_files,
+    run_file,
 )
 from workflow.state.rollback_marks import RollbackMarks
 
@@ -58,12 +59,14 @@ class JournalTail:
         self._last = ""  # the file of the latest event
         self._undone: dict[str, RollbackFilter] = {}
         self._marks = RollbackMarks()
+        self._start = b""  # of the driver's file; the time of its first event identifies a run
 
     def new(self) -> list[Event]:
         return list(self.each())
 
     def each(self) -> Iterator[Event]:
         """Iterate over new events in bounded memory."""
+        self._start = self._start or _first_bytes(run_file(self.folder))
         files = map(self._new_of, journal_files(self.folder))
         for _, name, start, end, event in heapq.merge(*files, key=itemgetter(0)):
             self._size += end - self._read.get(name, 0)
@@ -73,6 +76,10 @@ class JournalTail:
             if event["event"] in ROLLBACKS and is_rollback(event):
                 self.outdated |= all(at != start for at, _ in self._undone[name].rollbacks)
             yield event
+
+    def is_replaced(self) -> bool:
+        """Return whether the run that was read has been deleted, or another has taken its place."""
+        return not _first_bytes(run_file(self.folder)).startswith(self._start)
 
     def size(self) -> int:
         """Return the number of bytes read so far."""
@@ -224,6 +231,16 @@ def events_reversed(
                 event = decode(line)[0] if any(wanted in line for wanted in texts) else None
                 if event is not None and event["event"] in names:
                     yield at, event
+
+
+def _first_bytes(file: Path) -> bytes:
+    """Return the start of a file's first line, or nothing while that is missing or incomplete."""
+    try:
+        with file.open("rb") as text:
+            line = text.readline(BATCH_BYTES)
+    except FileNotFoundError:
+        return b""
+    return line[:200] if line.endswith(b"\n") else b""
 
 
 def _before(file: Path, place: int) -> bytes:

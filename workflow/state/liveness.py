@@ -136,6 +136,8 @@ class LivenessMonitor:
         if sign is not None:
             self._sign = sign
             self._new_at = None if self._first_at is None else now
+        elif not self._read:  # the journal may have been deleted
+            self._sign = None
         if self._first_at is None:
             self._first_at = now
 
@@ -149,6 +151,8 @@ class LivenessMonitor:
                 return RunStatus(state=status, why=why, kind=kind, shown=word)
             return RunStatus(state="failed", why=f"summary.json has the unknown status {status!r}")
         if sign is None:
+            if not os.path.exists(self._folder):
+                return RunStatus(state="lost", why="its folder does not exist")
             if now - _modified_at(self._folder) <= self._silence_s:
                 return RunStatus(state="running", why="starting", over=False)
             return RunStatus(state="lost", why="no heartbeat in the journal")
@@ -167,7 +171,7 @@ class LivenessMonitor:
         why = f"no heartbeat for {now - sign.t:.0f} s"
         if sign.pid is None:
             return RunStatus(state="lost", why=why)
-        if _is_inline(self._folder):  # its loop stands still while the user's code runs
+        if is_inline(self._folder):  # its loop stands still while the user's code runs
             why = f"a call of the simulation or of training has lasted {now - sign.t:.0f} s"
             return RunStatus(state="waiting", why=f"{why} in process {sign.pid}", over=False)
         return RunStatus(state="lost", why=f"{why}, but process {sign.pid} is alive", over=False)
@@ -240,7 +244,8 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
     return summary if isinstance(summary, dict) else None
 
 
-def _is_inline(folder: Path) -> bool:
+def is_inline(folder: Path) -> bool:
+    """Return whether a run was last started with `--inline`."""
     try:
         manifest = json.loads((folder / "manifest.json").read_bytes())
     except (OSError, ValueError, RecursionError):

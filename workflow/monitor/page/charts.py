@@ -27,7 +27,8 @@ SPANS = 2000  # total bars in a timeline chart
 WIDEST = 4000  # pixels
 ALL = 2**40  # a width in pixels that disables downsampling
 PICTURES = 64  # images kept per chart
-RATE_OVER = 10  # events that a rate is averaged over
+RATE_OVER = 10  # intervals that a rate is averaged over
+SHORTEST_S = 0.1  # of these, because events come in bursts
 LOSSES = ("learning/", "forgetting/", "rollout/", "callbacks/", "ensemble/error ")
 LEARNING_RATE = "learning/learning rate"
 
@@ -280,21 +281,22 @@ class ImageChart(Chart):
 
 
 class Slope:
-    """The slope dy/dx over the last few points, such as a rate or a fraction of time."""
+    """The slope dy/dx over the last few points, such as a rate. Its x is in seconds."""
 
     def __init__(self) -> None:
         self._points: deque[tuple[float, float]] = deque(maxlen=RATE_OVER + 1)
 
     def at(self, x: float, y: float) -> float | None:
-        """Add a point and return the slope, or None if x has not advanced."""
+        """Add a point and return the slope, or None if x has hardly advanced."""
         points = self._points
         if points:
             last_x, last_y = points[-1]
             if x < last_x or y < last_y:
                 points.clear()  # a new process reset the counter
-        points.append((x, y))
+        if not points or x - points[-1][0] >= SHORTEST_S:
+            points.append((x, y))
         x0, y0 = points[0]
-        return (y - y0) / (x - x0) if x > x0 else None
+        return (y - y0) / (x - x0) if len(points) > 1 else None
 
 
 class StepMeans:

@@ -56,6 +56,7 @@ class Flow:
         held = sum(map(sum, tally.fill.values()))
         source = tally.ensemble.words() if tally.ensemble.total else tally.stream_state
         active = sum(not is_lost for is_lost in self._learners.values())
+        learners = f"{active} at the end" if over else f"{active} active"
         reducer = [rule]
         reducer += [f"{tally.skipped} skipped"] if tally.skipped else []
         reducer += [f"{self._unprotected} unprotected"] if self._unprotected else []
@@ -63,7 +64,7 @@ class Flow:
             "Simulation": ("outputs", source),
             "Transforms": ("samples", counted(len(self._transforms), "actor")),
             "Replay": ("batches", f"holds {counted(held, 'sample')}"),
-            "Learners": ("steps", f"{active} active" if self._learners else ""),
+            "Learners": ("steps", learners if self._learners else ""),
             "Reducer": ("updates", ", ".join(reducer)),
         }
         return [
@@ -142,7 +143,7 @@ class Flow:
 
 def format_rate(per_s: float) -> str:
     """Return three digits at most, without an exponent for a high rate."""
-    return f"{per_s:,.0f}" if per_s >= 100 else f"{per_s:.2g}"
+    return f"{per_s:,.0f}" if per_s >= 99.5 else f"{per_s:.2g}"
 
 
 _TAKE: dict[str, Callable[[Flow, Event, RunStats], None]] = {

@@ -96,6 +96,7 @@ class PageReader:
         self._preview_lock = threading.Lock()
         self._catching_up = True  # until the end of the journal is reached
         self._generation = time.time()  # browsers reload when it changes
+        self._earlier_events = 0  # of the states that were replaced
         self._thread: threading.Thread | None = None
         self._asked = threading.Event()
         self._finishing = False  # end the thread after the current read
@@ -141,7 +142,11 @@ class PageReader:
     def versions(self) -> tuple[dict[str, int], bool]:
         """Return a number per chart that changes with it, and whether the first read continues."""
         with self._shown() as page:
-            return {name: chart.changed for name, chart in page.charts.items()}, self._catching_up
+            versions = {
+                name: chart.changed and self._earlier_events + chart.changed
+                for name, chart in page.charts.items()
+            }
+            return versions, self._catching_up
 
     def chart(self, query: Query) -> JsonObject:
         """Return a chart's curves. Raise KeyError for an unknown name."""
@@ -255,17 +260,19 @@ class PageReader:
         batches = self._reader.batches(BATCH)
         while not self._stopped:
             with self._lock:
-                page = self._reader.charts
+                page = _page_of(self._reader)
                 count = next(batches, 0)
-                rolled_back = self._reader.charts is not page
-                if rolled_back:
+                is_new = self._reader.charts is not page  # after a rollback, or of another run
+                if is_new:
                     self._generation = time.time()
+                    self._earlier_events += page.events
+                    self._known_batch_size = 0
                     self._catching_up = True
                 if not count:
                     self._catching_up = False
                     self._preview = None
                     return
-            if rolled_back:
+            if is_new:
                 self._preview_long_backlog()
             time.sleep(0.0005)  # let request threads acquire the lock
 

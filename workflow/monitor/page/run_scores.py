@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.run_stats import step_of
 from workflow.scoring.rollout_verdict import RolloutVerdict
-from workflow.state.journal import ROLLBACKS, number, run_file
+from workflow.state.journal import ROLLBACKS, as_int, number, run_file
 from workflow.state.journal_reader import EventSearch, events_reversed
 from workflow.state.liveness import read_summary
 
@@ -55,12 +57,14 @@ class ScoreReader:
         else:
             self._overview.read()
             overview = self._overview.overview
-        best, best_step = self._best_checkpoint() or overview.lowest or (None, None)
+        summary = read_summary(self._folder) or {}
+        steps = as_int(summary.get("training_steps"))
+        best, best_step = _best_checkpoint(summary) or overview.lowest or (None, None)
         verdict = overview.tally.rollout_verdict()
         return RunScores(
             useful_steps=verdict.useful_steps if verdict else None,
             in_range=_in_range(verdict) if verdict else None,
-            steps=_steps_taken(file),
+            steps=_steps_taken(file) if steps is None else steps,
             best=best,
             best_step=best_step,
             last=overview.tally.held_out.last,
@@ -68,12 +72,13 @@ class ScoreReader:
             sample_set=overview.validated.get("sample_set"),
         )
 
-    def _best_checkpoint(self) -> tuple[float | None, int | None] | None:
-        """Return the loss and step of the checkpoint that `keep_best` has chosen by its loss."""
-        best = (read_summary(self._folder) or {}).get("best")
-        if isinstance(best, dict) and "criterion" not in best:
-            return number(best.get("loss")), step_of(best)
-        return None
+
+def _best_checkpoint(summary: Mapping[str, Any]) -> tuple[float | None, int | None] | None:
+    """Return the loss and step of the checkpoint that `keep_best` has chosen by its loss."""
+    best = summary.get("best")
+    if isinstance(best, dict) and "criterion" not in best:
+        return number(best.get("loss")), step_of(best)
+    return None
 
 
 def _in_range(verdict: RolloutVerdict) -> str:

@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 from workflow.monitor.run_stats import RunStats, numbers, sanitise
 from workflow.monitor.wording import counted
 from workflow.scoring.rollout_verdict import RolloutVerdict
-from workflow.scoring.scores import TIE
+from workflow.scoring.scores import TIE, format_ratio
 from workflow.state.journal import Event, number
 
 EARLY_STEPS = 1000  # within which no running model is said to fail
@@ -62,7 +62,9 @@ class Standing:
         ratio = self._ratios[-1][1]
         if not math.isfinite(ratio):
             return Verdict("The model's error is not finite.", "bad")
-        compared = f"error is {ratio:.2g} times that of the best baseline, {self._baseline}"
+        compared = (
+            f"error is {format_ratio(ratio)} times that of the best baseline, {self._baseline}"
+        )
         rollouts = tally.rollout_verdict()
         loses = any(tally.beaten.values())
         fails = loses or (rollouts is not None and rollouts.fails)

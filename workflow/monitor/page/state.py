@@ -41,14 +41,14 @@ from workflow.monitor.page.labels import (
 )
 from workflow.monitor.page.standing import Standing, error_ratio
 from workflow.monitor.problems import list_problems
-from workflow.monitor.run_stats import numbers, one_line, sanitise, step_of
+from workflow.monitor.run_stats import EnsembleProgress, numbers, one_line, sanitise, step_of
 from workflow.monitor.terminal import LiveView
 from workflow.monitor.wording import OUTCOMES, intended_outcome, outcome_counts
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import RESUME, Event, as_int, number
 from workflow.state.liveness import WithJob, read_summary, without_job
 from workflow.system.commands import billow_command
-from workflow.system.credentials import hide_in_yaml
+from workflow.system.credentials import hide_credentials, hide_in_yaml
 
 CHARTS = 47  # no chart for a further loss term is added beyond this many
 CONFIG_BYTES = 2**16  # shown
@@ -95,6 +95,7 @@ class PageState:
         self._unread: deque[int] = deque(maxlen=UNREAD)
         self._epoch: int | None = None  # the producer's restart generation
         self._newest = -1  # latest iteration received in that generation
+        self._received_t = -math.inf  # when that was
         self._means = StepMeans()
         self._ages = plasma.ReplayAges()
         self._fill: dict[str, dict[int, float]] = {"reservoir": {}, "recent": {}}
@@ -160,7 +161,8 @@ class PageState:
     def news(self, since: int, now: float, with_job: WithJob = without_job) -> JsonObject:
         """Return the run's status at Unix time `now` and the notes after event `since`."""
         state = with_job(self.folder, self._view.state(now))
-        tally = self.overview.tally
+        summary = read_summary(self.folder) if state.over else None
+        tally = self.overview.tally.final(summary) if state.over else self.overview.tally
         words: dict[str, list[list[str]]] = {}
         is_learning = self._standing.is_learning(over=state.over)
         for label, text in self._view.rows(state):
@@ -168,10 +170,20 @@ class PageState:
                 text = text.replace("LOSES to", "still trails")
             panel, meaning = MEANINGS.get(label, ("run", ""))
             words.setdefault(panel, []).append([label, text, meaning])
-        summary = read_summary(self.folder) if state.over else None
         flow = self._flow.parts(tally, self._reducer_rule(), over=state.over)
         verdict, rate = self._standing.verdict(tally, over=state.over), self._flow.steps_per_s
+        quoted = {  # with text from the user's code, such as the message of an exception
+            "why": one_line(state.why),
+            "words": words,
+            "reasons": [[*reason, n] for reason, n in self._reasons.most_common()],
+            "faults": [[*fault, n] for fault, n in self._faults.most_common()],
+            "ensemble": self._ensemble(tally.ensemble),
+            "diagnosis": self._diagnosis(),
+            "notes": [note for note in self._notes if note["n"] > since],
+        }
+        ledger = self._final_ledger(summary) if summary else self._provisional_ledger(state.over)
         return {
+            **hide_credentials(quoted),
             "headline": {
                 "steps": tally.steps,
                 "rate": format_rate(rate) if rate else "",
@@ -187,22 +199,15 @@ class PageState:
             "times": [tally.first_t, now if tally.first_t and not state.over else tally.last_t],
             "state": state.state if state.word == "diverged" else state.word,
             "diverged": bool(describe_divergence(summary)),
-            "why": one_line(state.why),
             "over": state.over,
-            "words": words,
             "problems": list_problems(self.overview, state, summary, self.folder),
             "alerts": self._alerts(summary, is_learning=is_learning),
             "remaining": tally.remaining.words() if state.state == "running" else "",
             "hidden": ["reducer"] if self._most_learners == 1 and not tally.suspects else [],
-            "ledger": self._final_ledger(summary) if summary else self._provisional_ledger(),
+            "ledger": ledger,
             "noun": tally.noun,
-            "reasons": [[*reason, n] for reason, n in self._reasons.most_common()],
-            "faults": [[*fault, n] for fault, n in self._faults.most_common()],
             "forgetting": self._forgetting(),
-            "ensemble": self._ensemble(),
-            "diagnosis": self._diagnosis(),
             "config": None if since else self._config(),
-            "notes": [note for note in self._notes if note["n"] > since],
             "charts": {name: chart.changed for name, chart in self.charts.items()},
         }
 
@@ -228,7 +233,7 @@ class PageState:
                 self._rule = sanitise(rule.rpartition(":")[2], 40)
         return self._rule
 
-    def _provisional_ledger(self) -> JsonObject:
+    def _provisional_ledger(self, over: bool) -> JsonObject:
         """Return a provisional ledger of the boxes produced so far."""
         tally = self.overview.tally
         parts = {
@@ -241,7 +246,7 @@ class PageState:
         if tally.skipped_frames:
             parts[OUTCOMES["skipped"]] = tally.skipped_frames.total()
         made = max(tally.produced, tally.seen, sum(parts.values()))
-        parts["in flight"] = made - sum(parts.values())
+        parts["without an outcome" if over else "in flight"] = made - sum(parts.values())
         return {"made": made, "parts": list(parts.items()), "closed": None}
 
     @staticmethod
@@ -253,9 +258,9 @@ class PageState:
         closed = summary.get("ledger_closed") is True
         return {"made": as_int(ledger.get("produced")) or 0, "parts": parts, "closed": closed}
 
-    def _ensemble(self) -> JsonObject | None:
+    @staticmethod
+    def _ensemble(progress: EnsembleProgress) -> JsonObject | None:
         """Return the number of members in each state, and the latest ones that are not done."""
-        progress = self.overview.tally.ensemble
         if not progress.total:
             return None
         waiting = progress.total - sum(progress.counts.values())
@@ -317,6 +322,11 @@ class PageState:
         for chart in self.charts.values():
             chart.interrupt(t)
 
+    def _run_end(self, event: Event, t: float) -> None:
+        self._extend_timeline(event, t)
+        if self.overview.tally.ensemble.total:
+            self._member(event, t)
+
     def _extend_timeline(self, event: Event, t: float) -> None:
         if t > self._lanes.now:
             self._lanes.now, self._lanes.changed = t, self.events
@@ -335,14 +345,24 @@ class PageState:
         self._add("stream/queue", "waiting", t, number(event.get("waiting")))
 
     def _producer_starts(self, event: Event, t: float) -> None:
-        self._unread.clear()
         epoch = as_int(event.get("epoch"))
-        if epoch != self._epoch:  # a resumed run keeps its position in the same generation
+        if epoch == self._epoch:  # a resumed run keeps its position in the same generation
+            self._forget_backlog(event, t)
+        else:
             self._epoch, self._newest = epoch, -1
+            self._unread.clear()
+
+    def _forget_backlog(self, event: Event, t: float) -> None:
+        """Delete the lag since the latest arrival. A resume has undone the later arrivals."""
+        self._unread.clear()
+        if lag := self.charts["stream/lag"].curves.get("behind"):
+            lag.truncate(self._received_t)
+            self._changed(["stream/lag"])
 
     def _iteration_received(self, event: Event, t: float) -> None:
         step, boxes = step_of(event), number(event.get("value"))
         self._received += 1
+        self._received_t = t
         self._newest = self._newest if step is None else step
         self._add("stream/rate", "received", t, self._slope("received", t, self._received))
         if event.get("held_out") is True:
@@ -598,7 +618,8 @@ def _of_plasma(
 _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "run/start": PageState._run_start,
     "run/heartbeat": PageState._extend_timeline,
-    "run/end": PageState._extend_timeline,
+    "run/end": PageState._run_end,
+    RESUME: PageState._forget_backlog,
     "run/bottleneck": PageState._bottleneck,
     "producer/start": PageState._producer_starts,
     "producer/iteration": PageState._iteration_produced,
@@ -629,6 +650,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "callback/image": PageState._callback_image,
     "checkpoint/written": PageState._checkpoint,
     "ensemble/member": PageState._member,
+    "ensemble/rewind": PageState._member,
     "memory/resident_bytes": PageState._memory,
     "dataset/step": PageState._dataset_step,
     "forgetting/loss": PageState._windows,
