@@ -2,8 +2,10 @@
 
 import json
 import os
+import re
 import shutil
 import threading
+import time
 from contextlib import contextmanager
 
 import pytest
@@ -48,6 +50,22 @@ def page(folder, *, host="127.0.0.1", protected=True, **options):
             yield url
         finally:
             server.shutdown()
+
+
+def open_unfolded(tab, url):
+    tab.goto(url)
+    tab.locator("main > details").evaluate_all("all => all.forEach((one) => { one.open = true; })")
+
+
+def until(true):
+    """The test's time limit ends a vain wait."""
+    while not true():
+        time.sleep(0.02)
+
+
+def saved_data(html):
+    """The answers that a saved page holds."""
+    return json.loads(re.search(r'<script id="saved".*?>(.*?)</script>', html, re.DOTALL)[1])
 
 
 def write_run(folder, held_out, *, lr=0.001, status="ended"):

@@ -89,6 +89,10 @@ class BoundedCurve:
         """The stored y values, in the order of their arrival."""
         return tuple(self._y)
 
+    def spacing(self) -> float:
+        """Return the mean distance in x between two stored points, or 0 without two."""
+        return (self._x[-1] - self._x[0]) / (len(self._x) - 1) if len(self._x) > 1 else 0.0
+
     def is_constant(self) -> bool:
         """Return whether there are values, and all are the same finite number."""
         if not self._y or self.not_finite or self.first != self.last:

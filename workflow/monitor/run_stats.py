@@ -92,19 +92,21 @@ class EnsembleProgress:
         self.states: dict[int, str] = {}
         self.unfinished: dict[int, list[str]] = {}  # member -> state, attempt, use, parameters
         self.failures: dict[int, tuple[str, str]] = {}  # member -> parameters, latest reason
-        self.iteration = -1  # the latest one that a member has produced
-        # That iteration, by member, at its start, its latest event and its first failure
-        self._started_at: dict[int, int] = {}
-        self._changed_at: dict[int, int] = {}
-        self._failed_at: dict[int, int] = {}
+        # The latest iteration that a member has produced, plus a half after a failure since then.
+        self.position = -1.0
+        self._started_at: dict[int, float] = {}  # the position, by member
+        self._changed_at: dict[int, float] = {}
+        self._failed_at: dict[int, float] = {}  # of its first failure
 
     def add(self, event: Event) -> None:
         member, state = as_int(event.get("member")), str(event.get("state"))
         if member is None or state not in self.STATES:
             return
+        if state in ("retrying", "failed"):
+            self.position = math.floor(self.position) + 0.5
         self._set_state(member, state)
-        self._started_at.setdefault(member, self.iteration)
-        self._changed_at[member] = self.iteration
+        self._started_at.setdefault(member, self.position)
+        self._changed_at[member] = self.position
         self.total = max(as_int(event.get("total")) or self.total, len(self.states))
         self.unfinished.pop(member, None)
         if state != "done":
@@ -118,7 +120,7 @@ class EnsembleProgress:
         if state in ("retrying", "failed"):
             why = sanitise(" ".join(str(event.get("why") or "").split()), MAX_CHARACTERS)
             self.failures[member] = (self.unfinished[member][-1], why)
-            self._failed_at.setdefault(member, self.iteration)
+            self._failed_at.setdefault(member, self.position)
 
     def stop(self) -> None:
         """Mark the members that are running or retrying as stopped."""
@@ -136,17 +138,16 @@ class EnsembleProgress:
 
     def rewind(self, after: int) -> None:
         """Undo what followed an iteration, like `workflow.ingest.ensemble.history.read_history`."""
-        self.iteration = after
+        self.position = after
         self.stop()
-        for member, state in [*self.states.items()]:
-            if self._failed_at.get(member, -math.inf) >= after:
+        for member in [*self.states]:
+            if self._failed_at.get(member, -math.inf) > after:
                 del self.failures[member], self._failed_at[member]
-            changed_at = self._changed_at[member]
             if self._started_at[member] > after:
                 self.counts[self.states.pop(member)] -= 1
                 self.unfinished.pop(member, None)
                 del self._started_at[member]
-            elif changed_at > after or (changed_at == after and state == "failed"):
+            elif self._changed_at[member] > after:
                 self._set_state(member, "stopped")
 
     def _set_state(self, member: int, state: str) -> None:
@@ -534,7 +535,7 @@ class RunStats:
 
     def _ensemble_output(self, event: Event) -> None:
         if (iteration := as_int(event.get("iteration"))) is not None:
-            self.ensemble.iteration = iteration
+            self.ensemble.position = iteration
 
     def _ensemble_rewind(self, event: Event) -> None:
         if (after := as_int(event.get("after"))) is not None:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import base64
-import io
 from collections.abc import Mapping
 from typing import Any
 
 import numpy as np
-from PIL import Image
 
 from workflow.data.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.data.types import Array
@@ -21,11 +19,6 @@ MISSING = "physics/missing"  # `value` names an unavailable image or curve; `why
 SIDE = 96  # maximum side length [pixels]
 MOMENTUM_BINS = 40
 BLANK = 255  # in an image with `gaps`, the level of a pixel without a value
-BLANK_COLOUR = (200, 200, 200)
-SEQUENTIAL = (
-    (13, 8, 60), (84, 15, 109), (158, 41, 99), (219, 80, 69), (249, 150, 34), (252, 230, 130),
-)  # fmt: skip
-DIVERGING = ((20, 70, 160), (110, 165, 215), (245, 245, 245), (230, 140, 100), (165, 25, 35))
 
 Axis = tuple[str, float, float]  # label with its unit, from, to
 
@@ -97,27 +90,6 @@ def parse_axis(field: object) -> Axis:
     label, low, high = field if isinstance(field, list) and len(field) == 3 else ("", 0.0, 1.0)
     first, last = number(low) or 0.0, number(high) or 0.0
     return sanitise(label, 40), first, last if last > first else first + 1.0
-
-
-def to_png(picture: Mapping[str, Any]) -> bytes:
-    """Render a thumbnail as PNG, one pixel per value, with the first row at the bottom."""
-    values = decode_thumbnail(picture)
-    assert values is not None
-    low, high = value_range(picture, values)
-    most = max(-low, high)  # signed data is centred so that zero is white
-    stops, ends = (DIVERGING, (-most, most)) if low < 0 < high else (SEQUENTIAL, (low, high))
-    steps = np.linspace(low, high, 256)
-    places = np.linspace(*ends, len(stops))
-    palette = np.stack([np.interp(steps, places, channel) for channel in zip(*stops, strict=True)])
-    levels = np.rint((values - low) * (255.0 / ((high - low) or 1.0)))
-    if picture.get("gaps") is True:
-        levels = np.where(np.isnan(levels), BLANK, levels.clip(max=BLANK - 1))
-        palette[:, BLANK] = BLANK_COLOUR
-    image = Image.fromarray(levels.astype(np.uint8)[::-1])
-    image.putpalette(palette.T.astype(np.uint8).tobytes())
-    png = io.BytesIO()
-    image.save(png, "PNG")
-    return png.getvalue()
 
 
 def axis_width(low: Array, high: Array) -> Array:

@@ -1,4 +1,4 @@
-"""The words that the console, the page and the report share. See the glossary in docs/."""
+"""The words that the console and the page share. See the glossary in docs/."""
 
 from __future__ import annotations
 

@@ -15,8 +15,8 @@ import billow
 from tests.support.user_code import HERE, wave_config
 from workflow.commands.cli.app import main
 from workflow.driver.checkpoints.checkpointer import Checkpointer
+from workflow.monitor.page.saved_page import render_page
 from workflow.monitor.page.state import PageState
-from workflow.monitor.report_html import render_report
 from workflow.state.checkpoint import list_checkpoints, read_metadata
 from workflow.state.divergence import DIVERGED_FACTOR, has_risen
 
@@ -88,7 +88,9 @@ def test_the_last_good_checkpoint_is_kept_and_named(tmp_path, capsys, request, f
     assert run.summary["divergence"]["last_good_checkpoint"] == kept(folder)[-1] == name
     news = PageState(folder).news(0, time.time())
     assert news["diverged"]
-    for text in (capsys.readouterr().out, json.dumps(news["words"]), render_report(run)):
+    assert sum("diverged" in text for kind, text in news["problems"] if kind == "fault") == 1
+    assert news["headline"]["steps"] == run.summary["training_steps"]
+    for text in (capsys.readouterr().out, json.dumps(news["words"]), render_page(folder)):
         assert "diverged" in text
         assert f"the last good checkpoint is {name}" in text
     assert billow.load_model(folder, trust="tests").about["step"] == 30

@@ -12,7 +12,7 @@ import pytest
 
 import billow
 from tests.integration.research.test_callbacks import pictures, with_callbacks
-from tests.support.pages import browser, page, write_run
+from tests.support.pages import open_unfolded, page, until, write_run
 from tests.support.runs import run_in
 from tests.support.sources.studies import study
 from tests.support.telemetry import Cluster, delayed
@@ -24,25 +24,6 @@ pytestmark = pytest.mark.slow
 MARKUP = "<img src=x onerror=alert(1)>"
 RECORD = "<img src=x onerror=alert(1)> LOSES u"
 PANELS = ("learning", "physics", "forgetting", "stream", "replay", "learners", "reducer", "events")
-
-
-@pytest.fixture(scope="module")
-def chromium():
-    with browser() as launched:
-        yield launched
-
-
-@pytest.fixture
-def tab(chromium):
-    """A window like a laptop's. `asked` and `said`: what it asks for, and complains of."""
-    context = chromium.new_context(viewport={"width": 1366, "height": 768}, accept_downloads=True)
-    opened = context.new_page()
-    opened.asked, opened.said = [], []
-    opened.on("request", lambda request: opened.asked.append(request.url))
-    opened.on("console", lambda message: opened.said.append(message.text))
-    opened.on("pageerror", lambda error: opened.said.append(str(error)))
-    yield opened
-    context.close()
 
 
 @pytest.fixture(scope="module")
@@ -119,7 +100,7 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         assert tab.locator("img, #reducer:visible").count() == 0
         assert "torch.nn:Conv2d" in tab.inner_text("#config")
 
-        tab.evaluate("history.replaceState(null, '')")
+        tab.evaluate("sessionStorage.clear()")
         tab.reload()
         first_screen = ["#progress", "#flow", "[data-name$='baseline']", "[data-name$='/truth']"]
         for part in first_screen[2:]:
@@ -242,7 +223,7 @@ def test_problems_come_first_kills_are_marked_and_the_rest_is_folded(tab, tmp_pa
         until(lambda: ["learner-1 lost", True] in canvas_texts(tab))
         assert tab.locator("img, details[open]:visible").count() == 0
         tab.get_by_role("link", name="Events").click()
-        until(lambda: "events" in (tab.evaluate("history.state") or ()))
+        until(lambda: "events" in (tab.evaluate("recall('unfolded')") or ()))
         tab.reload()
         tab.wait_for_selector("#notes li")
     assert tab.said == []
@@ -429,19 +410,8 @@ def seconds_behind(tab, folder):
     return time.monotonic() - began
 
 
-def open_unfolded(tab, url):
-    tab.goto(url)
-    tab.locator("main > details").evaluate_all("all => all.forEach((one) => { one.open = true; })")
-
-
 def points(chart):
     return int(chart.get_attribute("data-points"))
-
-
-def until(true):
-    """The test's time limit ends a vain wait."""
-    while not true():
-        time.sleep(0.02)
 
 
 def test_the_figures_and_numbers_of_callbacks_are_shown(tab, tmp_path):

@@ -15,7 +15,6 @@ from workflow.monitor.overview import RunOverview
 from workflow.monitor.overview_reader import OverviewReader, read_overview
 from workflow.monitor.page.reader import CHARTS_FORMAT, PageReader, read_page
 from workflow.monitor.page.state import PageState
-from workflow.monitor.report_html import render_report
 from workflow.state.checkpoint import write_checkpoint
 from workflow.state.journal import Journal, read_journal
 from workflow.state.journal_reader import events_reversed
@@ -69,11 +68,7 @@ def resume(journal, step, since):
 def facts(overview):
     tally = overview.tally
     counts = tally.steps, tally.seen, tally.samples, tally.dropped, tally.bytes, tally.loss.values
-    return (
-        counts,
-        overview.notes(),
-        np.array(overview.curves["learner/loss"]["a"].sorted_points()).tolist(),
-    )
+    return counts, [*tally.notes]
 
 
 def from_the_start(folder):
@@ -177,13 +172,11 @@ def test_the_page_shows_a_preview_and_reloads_after_a_rollback(tmp_path, journal
     assert reader.chart({"name": "learning/total"})["curves"][0]["x"] == [*range(10)]
 
 
-def test_a_report_reads_no_tables_and_later_tables_are_those_of_the_snapshot(
-    tmp_path, journal, monkeypatch
-):
+def test_tables_that_are_read_later_are_those_of_the_snapshot(tmp_path, journal, monkeypatch):
     monkeypatch.setattr(run_data, "EAGER_BYTES", 0)
     train(journal, range(100))
     run = run_data.load_run(tmp_path)
-    assert "took 100 training steps" in render_report(run)
+    assert run.tally.steps == 100
     assert "_journal" not in vars(copy.copy(run))
     journal.write("run/repeat", step=50)
     train(journal, range(50, 60))

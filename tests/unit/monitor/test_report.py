@@ -3,38 +3,23 @@
 import csv
 import math
 import re
-from html.parser import HTMLParser
 from pathlib import Path
 
-import numpy as np
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from tests.support.pages import saved_data, write_run
 from workflow.commands.cli.app import main
 from workflow.monitor.csv_files import write_csv
 from workflow.monitor.page.png_files import write_png
+from workflow.monitor.page.saved_page import render_page
 from workflow.monitor.prometheus import METRICS, MetricsEndpoint, format_metrics
-from workflow.monitor.report_html import render_report
 from workflow.monitor.run_data import load_run
 from workflow.monitor.run_stats import RunStats
-from workflow.monitor.svg import HEIGHT, Line, chart, downsample
 from workflow.state.journal import Journal
 from workflow.state.liveness import RunStatus
 
 EVIL = "</title></style></pre><script>alert('1')</script>\"><b onclick=x>\x1b[31m\n=1+2 ünï"
-
-
-class Tags(HTMLParser):
-    """Every element and attribute of a page."""
-
-    def __init__(self, text):
-        super().__init__()
-        self.tags, self.attributes = set(), set()
-        self.feed(text)
-
-    def handle_starttag(self, tag, attrs):
-        self.tags.add(tag)
-        self.attributes |= {name for name, _ in attrs}
 
 
 @pytest.fixture
@@ -63,14 +48,11 @@ def evil_run(tmp_path):
     return tmp_path
 
 
-def test_markup_from_a_run_is_text_in_its_report(evil_run):
-    html = render_report(load_run(evil_run))
-    seen = Tags(html)
-    assert not seen.tags & {"script", "b", "iframe", "link", "object"}
-    assert html.count("<img ") == html.count('src="data:image/png;base64,') == 2
-    assert not any(name.startswith("on") for name in seen.attributes)
-    assert "&lt;script&gt;" in html
-    assert "\x1b" not in html.partition("<h2>Config</h2>")[0]
+def test_markup_from_a_run_is_text_in_its_report(evil_run, tmp_path_factory):
+    html, plain = render_page(evil_run), render_page(write_run(tmp_path_factory.mktemp("a"), [1]))
+    assert html.count("<") == plain.count("<")
+    assert "</title></style></pre><script>" in saved_data(html)["news"]["config"]
+    assert "\x1b" not in html
 
 
 @pytest.mark.medium
@@ -145,41 +127,3 @@ def test_scrapes_count_once_what_a_resumed_run_does_again(tmp_path):
         journal.write("run/resume", since=since, after=0, stream="khi")
         journal.write("sample/insert", value=70)
         assert f'billow_samples_total{{run="{tmp_path.name}"}} 70.0\n' in endpoint.render()
-
-
-def test_a_long_curve_keeps_its_peaks():
-    x, y = np.linspace(0.0, 800.0, 100_000), np.zeros(100_000)
-    y[[12_345, 80_000]] = 7.0, -3.0
-    thin_x, thin_y = downsample(x, y)
-    assert len(thin_x) <= 2 * 801
-    assert thin_y.max() == 7
-    assert thin_y.min() == -3
-    assert thin_x[np.argmax(thin_y)] == pytest.approx(x[12_345], abs=1)
-    assert np.all(np.diff(thin_x) >= 0)
-
-
-@pytest.mark.parametrize(
-    ("values", "log"),
-    [
-        ([1.0, 10.0, 100.0], True),
-        ([-1.0, 10.0, 100.0], False),
-        ([5.0, 5.0, 5.0], False),
-        ([0.0, 0.0, math.nan], False),
-        ([1e-300, 1.0, 1e300], True),
-        ([1e300, -1e300, 0], False),
-        ([1.0, 1.0 + 1e-15, 1.0], False),
-    ],
-)
-def test_a_chart_has_ticks_and_stays_in_its_frame(values, log):
-    line = Line(name="a", x=np.arange(3), y=np.array(values))
-    drawn = chart("title", [line], x="step", y="loss")
-    assert ("logarithmic" in drawn) == log
-    assert 4 <= drawn.count('class="grid"') < 40
-    (points,) = re.findall(r'points="([^"]+)"', drawn)
-    heights = [float(point.split(",")[1]) for point in points.split()]
-    assert all(0 <= height <= HEIGHT for height in heights)
-
-
-def test_without_a_number_there_is_no_chart():
-    line = Line(name="a", x=np.arange(2), y=np.array([math.nan, math.inf]))
-    assert chart("title", [line], x="step", y="loss") == ""

@@ -53,13 +53,13 @@ def run(tmp_path):
 @pytest.mark.parametrize(
     ("scores", "over", "tone", "words"),
     [
-        ({50: 2.0}, False, "learning", "Still learning: the model's error is 4 times"),
+        ({50: 2.0}, False, "learning", "Still learning: the model's error is 4.00 times"),
         ({50: 0.5}, False, "learning", "Still learning"),
-        ({50: 2.0}, True, "bad", "error is 4 times that of the best baseline, persistence."),
+        ({50: 2.0}, True, "bad", "error is 4.00 times that of the best baseline, persistence."),
         ({2000: 4.0, 4000: 2.0}, False, "learning", "Still learning"),
-        ({2000: 2.0, 4000: 2.0}, False, "bad", "The model's error is 4 times"),
-        ({50: 0.1}, False, "good", "error is 0.2 times"),
-        ({50: 0.5}, True, "", "error is 1 times"),
+        ({2000: 2.0, 4000: 2.0}, False, "bad", "The model's error is 4.00 times"),
+        ({50: 0.1}, False, "good", "error is 0.20 times"),
+        ({50: 0.5}, True, "", "error is 1.00 times"),
         ({50: math.nan}, False, "bad", "not finite"),
     ],
 )
@@ -119,7 +119,7 @@ def test_the_pipeline_has_each_parts_rate_and_its_troubles(run):
     assert parts[0]["rate"] == "1.5 outputs/s"
     assert [part["name"] for part in parts if part["bottleneck"]] == ["Replay"]
     assert parts[3]["members"] == [["learner-0", "lost"], ["learner-2", "suspected"]]
-    assert (parts[3]["detail"], parts[4]["detail"]) == ("2 active", "median")
+    assert (parts[3]["detail"], parts[4]["detail"]) == ("2 at the end", "median")
     run.write("learner/join", learner="learner-0")
     assert run.news(over=True)["flow"][3]["members"] == [["learner-2", "suspected"]]
 

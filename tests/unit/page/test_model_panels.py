@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from workflow.commands.cli.app import main
+from workflow.monitor.page.charts import to_csv
 from workflow.monitor.page.reader import CHARTS_FORMAT
 from workflow.monitor.page.state import PageState
 from workflow.monitor.previews.field_previews import PANELS, field_previews
@@ -70,7 +71,7 @@ def test_a_line_shows_curves_and_survives_the_cache(page, tmp_path):
     error = drawn(snapshots.load(JournalTail(tmp_path)).charts, "fields/=u error")
     assert (error["curves"][0]["x"], error["curves"][0]["y"]) == ([0, 2], [0.5, -1])
     assert "NOT FINITE" in error["caption"]
-    assert ",=u" not in page.charts["fields/=u error"].table(0, 9)
+    assert ",=u" not in to_csv(drawn(page, "fields/=u error"))
 
 
 @pytest.mark.parametrize("shape", [(20, 10**4), (8, 384, 384), (3, 40, 96, 96), (1,)])

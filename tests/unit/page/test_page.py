@@ -10,7 +10,7 @@ import pytest
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.overview_reader import OverviewReader
 from workflow.monitor.page import state
-from workflow.monitor.page.charts import CURVES, Chart, ChartInfo, Slope, TimelineChart
+from workflow.monitor.page.charts import CURVES, Chart, ChartInfo, Slope, TimelineChart, to_csv
 from workflow.monitor.page.reader import CHARTS_FORMAT, read_page
 from workflow.monitor.page.state import PageState
 from workflow.monitor.thumbnails import encode_thumbnail
@@ -171,7 +171,7 @@ def test_a_curve_over_time_has_a_gap_where_the_run_was_dead():
         chart.add("a", t, y)
     (curve,) = everywhere(chart)["curves"]
     assert (curve["x"], curve["y"]) == ([1.0, 2.0, 50.0, 60.0], [3.0, 4.0, None, 5.0])
-    assert len(chart.table(-math.inf, math.inf).splitlines()) == 1 + 3
+    assert len(to_csv(everywhere(chart)).splitlines()) == 1 + 3
 
 
 def test_learners_were_not_there_while_the_run_was_dead(tmp_path):
@@ -330,7 +330,7 @@ def test_no_axis_of_a_picture_is_a_formula_in_a_spreadsheet(tmp_path):
     view.take(
         event("physics/picture", step=3, **encode_thumbnail("field", "", "T", np.eye(2), **axes))
     )
-    first = view.charts["physics/field"].table(-math.inf, math.inf).splitlines()[0]
+    first = to_csv(everywhere(view.charts["physics/field"])).splitlines()[0]
     assert first.startswith("iteration,'=HYPERLINK(1),'+y,")
 
 

@@ -1,16 +1,15 @@
-"""The page and the HTML report list what went wrong, and show no credentials."""
+"""The page, live or saved, lists what went wrong and shows no credentials."""
 
+import json
 import time
-from html import escape
 
 import pytest
 
-from tests.support.pages import write_run
+from tests.support.pages import saved_data, write_run
 from workflow.monitor.diagnosis.report import Diagnosis, Incident
 from workflow.monitor.page.config_keys import read_keys
 from workflow.monitor.page.reader import read_page
-from workflow.monitor.report_html import render_report
-from workflow.monitor.run_data import load_run
+from workflow.monitor.page.saved_page import render_page
 from workflow.state.journal import Journal
 
 
@@ -31,14 +30,21 @@ def test_failed_members_kills_and_warnings_are_listed(tmp_path):
     ]
     assert [text for _, text in page.news(0, 0.0)["problems"]] == texts
     assert page.charts["learning/total"].interruptions == [(20, "resumed"), (20, "shard-0 lost")]
-    top = render_report(load_run(tmp_path)).partition("<h2>Overview")[0]
-    assert all(escape(text) in top for text in texts)
+    assert [text for _, text in saved_data(render_page(tmp_path))["news"]["problems"]] == texts
 
 
 def test_the_config_is_shown_without_credentials(tmp_path):
     config = write_run(tmp_path, [1.0]) / "config.yaml"
     config.write_text("loggers:\n- api_key: hunter2\n  uri: https://me:hunter2@tracker\n")
-    page, report = read_page(tmp_path).news(0, 0.0), render_report(load_run(tmp_path))
+    with Journal(tmp_path / "journal/run.jsonl", "run") as journal:
+        why = "no answer from --token hunter2"
+        journal.write("learner/lost", learner="learner-0", why=why)
+        journal.write("frame/dropped", by="Fetch", why=why)
+        journal.write("producer/lost", why=why)
+        journal.write("ensemble/member", member=0, state="failed", parameters={"token": 7531})
+    (tmp_path / "summary.json").write_text(json.dumps({"status": "failed", "reason": why}))
+    page, report = read_page(tmp_path).news(0, 0.0), render_page(tmp_path)
+    assert "token=***" in str(page["ensemble"])
     for shown in map(str, (page, report, read_keys(config))):
         assert "https://***@tracker" in shown
         assert "hunter2" not in shown

@@ -38,7 +38,7 @@ GROUPS = {
         "evaluate": "evaluate a trained model on unseen data",
     },
     "use the results": {
-        "report": "write a single-file HTML report of a run, even a killed one",
+        "report": "save the page of a run, even a killed one, as one HTML file",
         "export": "export the trained model as one file",
         "infer": "stream a trained model's predictions and anomaly scores",
         "metrics": "print a run's metrics in the Prometheus text format",

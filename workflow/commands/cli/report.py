@@ -8,7 +8,7 @@ from pathlib import Path
 from workflow.commands.cli.command_groups import AddCommand
 from workflow.errors import ConfigError
 
-REPORT_EXAMPLES = """The file is self-contained, has no scripts and includes the run's config.
+REPORT_EXAMPLES = """The file is the run's page with its data and config, and works offline.
 
 examples:
   billow report runs/khi-laptop-20260101-120000                   # writes report.html there
@@ -36,21 +36,22 @@ def add_commands(add: AddCommand) -> None:
 
 def _report(options: argparse.Namespace) -> int:
     from workflow.monitor.csv_files import write_csv
-    from workflow.monitor.report_html import render_report
+    from workflow.monitor.page.saved_page import render_page
     from workflow.monitor.run_data import load_run
+    from workflow.state.journal_reader import require_journal_files
 
-    run = load_run(options.folder)
+    require_journal_files(options.folder)  # raises if this is not a run folder
     out = options.out or options.folder / "report.html"
     if out.is_file() and out.suffix.lower() not in (".html", ".htm"):
         raise ConfigError(f"--out {out}: the file exists, and is no report. Choose a new one.")
-    html = render_report(run)
+    html = render_page(options.folder)
     try:
         if options.out is None and out.is_symlink():  # an untrusted folder may link to any file
             out.unlink()
         out.write_text(html, encoding="utf-8", errors="replace")
         print(out)
         if options.csv is not None:
-            print(f"{options.csv}: {len(write_csv(run, options.csv))} files")
+            print(f"{options.csv}: {len(write_csv(load_run(options.folder), options.csv))} files")
         if options.png is not None:
             from workflow.monitor.page.png_files import write_png
 

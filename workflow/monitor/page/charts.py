@@ -93,10 +93,14 @@ class Chart:
         series.add(x, y)
 
     def drawn(self, low: float, high: float, *, width: int, mean: int) -> JsonObject:
-        """Return the data that the browser draws for x from `low` to `high`."""
+        """Return the data that the browser draws for x from `low` to `high`.
+
+        The curves are smoothed over a distance of `mean` in x.
+        """
         curves = []
         for name, series in self.curves.items():
-            few = max(1, min(mean, len(series) // 10))  # or a short curve would be flat
+            points = round(mean / max(1.0, series.spacing()))  # a validation is not at every step
+            few = max(1, min(points, len(series) // 10))  # or a short curve would be flat
             x, y = series.thinned(low, high, width=width, mean=few)
             latest = series.last
             if name == "training":
@@ -134,10 +138,6 @@ class Chart:
                 x, y = [*x[:place], gap, *x[place:]], [*y[:place], None, *y[place:]]
         return x, y
 
-    def table(self, low: float, high: float) -> str:
-        """Return all stored points for x from `low` to `high` as CSV."""
-        return to_csv(self.about, self.drawn(low, high, width=ALL, mean=1))
-
 
 def spans_decades(chart: str, curves: Sequence[JsonObject]) -> bool:
     """Return whether a chart shows losses that are all positive and span more than a decade."""
@@ -147,14 +147,16 @@ def spans_decades(chart: str, curves: Sequence[JsonObject]) -> bool:
     return bool(values) and 0 < 10 * min(values) < max(values)
 
 
-def to_csv(about: ChartInfo, data: JsonObject) -> str:
-    """Format chart data as CSV, with one row per curve point or image pixel."""
+def to_csv(data: JsonObject, low: float = -math.inf, high: float = math.inf) -> str:
+    """Format the result of `Chart.drawn`, with a row per pixel, or per point with x in a range."""
+    if "frames" in data:  # the range has chosen one of them
+        low, high = -math.inf, math.inf
     text = io.StringIO()
     lines = csv.writer(text)
     if "picture" in data:
         picture = data["picture"]
         (across, left, right), (up, bottom, top) = picture["x"], picture["y"]
-        lines.writerow(map(format_cell, [about.x, across, up, _heading(about, picture["unit"])]))
+        lines.writerow(map(format_cell, [data["x"], across, up, _heading(data, picture["unit"])]))
         values = decode_thumbnail(picture)
         assert values is not None
         rows, columns = values.shape
@@ -165,17 +167,17 @@ def to_csv(about: ChartInfo, data: JsonObject) -> str:
             y = bottom + (row + 0.5) / rows * (top - bottom)
             lines.writerow([picture["at"], f"{x:.6g}", f"{y:.6g}", f"{value:.6g}"])
         return text.getvalue()
-    lines.writerow(
-        ["curve", UNITS_OF_X.get(about.x, about.x), format_cell(_heading(about, about.unit))]
-    )
+    across = UNITS_OF_X.get(data["x"], data["x"])
+    lines.writerow(map(format_cell, ["curve", across, _heading(data, data["unit"])]))
     for curve in data["curves"]:
-        points = zip(curve["x"], curve["y"], strict=True)
-        lines.writerows([format_cell(curve["name"]), x, y] for x, y in points if y is not None)
+        for x, y in zip(curve["x"], curve["y"], strict=True):
+            if y is not None and low <= x <= high:
+                lines.writerow([format_cell(curve["name"]), x, y])
     return text.getvalue()
 
 
-def _heading(about: ChartInfo, unit: str) -> str:
-    return f"{about.title} [{unit}]" if unit else about.title
+def _heading(data: JsonObject, unit: str) -> str:
+    return f"{data['title']} [{unit}]" if unit else str(data["title"])
 
 
 class TimelineChart(Chart):

@@ -6,17 +6,14 @@ Runs are numbered in the order given. A query names one with `run=2`, or those t
 
 from __future__ import annotations
 
-import csv
-import io
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from workflow.monitor.csv_files import format_cell
-from workflow.monitor.page.charts import JsonObject, spans_decades
-from workflow.monitor.page.reader import PageReader, Query
+from workflow.monitor.page.charts import JsonObject, spans_decades, to_csv
+from workflow.monitor.page.reader import PageReader, Query, asked_range
 from workflow.monitor.page.run_folders import runs_in
 from workflow.monitor.page.run_table import RunTable
 from workflow.state.liveness import WithJob, without_job
@@ -107,12 +104,21 @@ class RunComparison:
 
     def chart(self, query: Query) -> JsonObject:
         """Return a chart's curves. Raise KeyError for an unknown name."""
+        return self._chart(query, PageReader.chart)
+
+    def table(self, query: Query) -> str:
+        """Return all points of what `chart` shows as CSV. Raise KeyError for an unknown name."""
+        chart, hidden = self._chart(query, PageReader.whole_chart), query.get("hide", "")
+        curves = [curve for curve in chart["curves"] if curve["name"] not in hidden.splitlines()]
+        return to_csv(chart | {"curves": curves}, *asked_range(query))
+
+    def _chart(self, query: Query, draw: Callable[[PageReader, Query], JsonObject]) -> JsonObject:
         if not self._overlays(query):
-            return self._named_reader(query).chart(query)
+            return draw(self._named_reader(query), query)
         charts = {}
         for run in self._selected(query):
             with suppress(KeyError):  # its loss has no such term
-                charts[run] = self._reader(run).chart(query)
+                charts[run] = draw(self._reader(run), query)
         minor = [
             c["name"]
             for one in charts.values()
@@ -133,7 +139,7 @@ class RunComparison:
         ]
         curves = _in_reading_order(curves)
         about = next(iter(charts.values()), None) or {
-            **self._readers[0].chart(query),
+            **draw(self._readers[0], query),
             "nothing": "No run is selected.",
         }
         decades = spans_decades(query["name"], curves)
@@ -156,20 +162,6 @@ class RunComparison:
             "constant": bool(curves) and all(c["constant"] for c in charts.values() if c["curves"]),
             "best": None,
         }
-
-    def table(self, query: Query) -> str:
-        """Return a chart as CSV. Raise KeyError for an unknown name."""
-        if not self._overlays(query):
-            return self._named_reader(query).table(query)
-        text = io.StringIO(newline="")
-        for run in self._selected(query):
-            with suppress(KeyError):  # its loss has no such term
-                head, *rows = csv.reader(self._reader(run).table(query).splitlines())
-                named = [[format_cell(f"{self._table.names[run]}: {r[0]}"), *r[1:]] for r in rows]
-                csv.writer(text).writerows(named if text.tell() else [head, *named])
-        if not text.tell():
-            raise KeyError(query["name"])
-        return text.getvalue()
 
     def _overlays(self, query: Query) -> bool:
         return len(self._folders) > 1 and "run" not in query and query["name"].startswith(OVERLAID)

@@ -23,10 +23,11 @@ const LOGARITHMIC = /^(learning|forgetting|callbacks)\/|^rollout\/error$|^ensemb
 
 const drawn = new Map(); // name of a chart -> what is on the screen
 const ranges = { time: null, step: null, iteration: null }; // zoom ranges; null shows the whole run
-const only = new URLSearchParams(location.search).get("run"); // one of several runs
-let comparing = only === null ? null : false; // null until the server has replied, or while a sweep has one run
+const only = saved ? null : new URLSearchParams(location.search).get("run"); // one of several runs
+let comparing = only === null && !saved ? null : false; // null until the server has replied, or while a sweep has one run
 let inapplicable = []; // sections
 let reopen = ""; // the command that serves this page again
+let over = false; // the run
 let life = 0;
 let since = 0; // number of events received
 let times = [0, 1];
@@ -87,6 +88,7 @@ function whose() {
 }
 
 async function ask(path, values) {
+  if (saved) return savedAnswer(path, values);
   const response = await fetch(`${path}?${new URLSearchParams({ ...values, ...whose() })}`, { signal: AbortSignal.timeout(PATIENCE) });
   if (!response.ok) throw new Error(`${path}: ${response.status}`);
   return response.json();
@@ -128,7 +130,7 @@ async function turn() {
     away(error);
     wait = 3000;
   } finally {
-    timer = setTimeout(turn, again ? 0 : document.hidden ? 60000 : wait);
+    if (again || !saved) timer = setTimeout(turn, again ? 0 : document.hidden ? 60000 : wait);
     asking = again = false;
   }
 }
@@ -155,10 +157,12 @@ function show(news) {
   state.className = shown;
   inapplicable = news.hidden;
   reopen = news.command;
+  over = news.over;
   byId("back").hidden = only === null;
   showProgress(news);
   showFlow(news.flow);
-  byId("why").textContent = news.progress || (["running", "ended"].includes(shown) ? "" : news.why);
+  const why = news.progress || (["running", "ended"].includes(shown) ? "" : news.why);
+  setText(byId("why"), [why, saved && `saved on ${saved.date}`].filter(Boolean).join(" · "));
   byId("folder").textContent = `Run folder: ${news.folder}`;
   if (news.times[0] !== null) times = [news.times[0], Math.max(news.times[1], news.times[0] + 1)];
   for (const list of document.querySelectorAll("main dl")) {
@@ -281,7 +285,9 @@ function frame(name, changed) {
   figure.dataset.name = name;
   document.querySelector(`#${SECTIONS[name] ?? name.split("/")[0].replace("learning", "scores")} > .charts`).append(figure);
   const chart = { name, figure, ...parts, changed: -1, asked: "", shape: "", uplot: null, x: "" };
-  for (const [kind, write, what] of [["PNG", asPicture, "as displayed"], ["CSV", asTable, "all stored points"]]) {
+  const formats = [["PNG", asPicture, "as displayed"]];
+  if (!saved) formats.push(["CSV", asTable, "all stored points of what is displayed"]); // the server writes it
+  for (const [kind, write, what] of formats) {
     const button = make("button", kind);
     Object.assign(button, { type: "button", title: `Save this chart as a file: ${what}` });
     button.addEventListener("click", () => write(chart));
@@ -310,6 +316,7 @@ async function update(name, changed) {
   draw(chart, await ask("chart", wanted), width);
   chart.changed = changed;
   chart.asked = asked;
+  chart.query = wanted;
 }
 
 function draw(chart, payload, width) {
@@ -436,7 +443,7 @@ function options(chart, payload, width, log) {
     const faint = curve.minor && curve.name.endsWith(": training"); // too noisy for dashes
     const stroke = colour(`--c${i % 8}`) + (faint ? FAINT : "");
     const value = (plot, v) => (payload.counts ? exact : short)(plot.cursor.left >= 0 ? v : chart.latest[place]);
-    const line = { label: labelOf(curve), stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
+    const line = { curve: curve.name, label: labelOf(curve), stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
     if ("run" in curve) line.width = curve.minor ? 1.25 : 2.5;
     if (faint) line.show = false; // until its entry in the legend is clicked
     if (curve.minor && !faint) line.dash = DASHES[curve.style % DASHES.length];
@@ -462,7 +469,7 @@ function options(chart, payload, width, log) {
     axes: [{ ...axis, size: 30, label: X_LABELS[payload.x] ?? payload.x, labelSize: 16,
       space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => payload.scatter || payload.x.includes("[") ? distinct(splits) : splits.map((at) => payload.x === "time"
       ? clock(at, step < 60) : Number.isInteger(at) ? String(at) : ""), ...(payload.x === "time" && { splits: timeTicks }) }, { ...axis, ...upright }],
-    series: [{ label: payload.x, value: (_, at) => at == null ? (chart.latest.some((v) => v != null) ? "latest" : "") : payload.x === "time" ? clock(at) : exact(at) }, ...series],
+    series: [{ label: payload.x, value: (_, at) => at == null ? (chart.latest.every((v) => v == null) ? "" : over ? "last" : "latest") : payload.x === "time" ? clock(at) : exact(at) }, ...series],
     hooks: { draw: [(plot) => drawMarks(plot, chart)], setSelect: [(plot) => {
       const { left, width: wide } = plot.select;
       if (wide > 3) zoom(payload.x, [plot.posToVal(left, "x"), plot.posToVal(left + wide, "x")]);
@@ -566,6 +573,7 @@ byId("whole").addEventListener("click", showWholeRun);
 document.addEventListener("visibilitychange", () => { if (!document.hidden) turn(); });
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", turn);
 byId("filter").addEventListener("input", () => showRuns(shownRuns));
+setUpChoices();
 setUpSections();
 setUpPlayer();
 turn();

@@ -118,7 +118,7 @@ function asPicture(chart) {
   const drawing = chart.plot.querySelector("canvas");
   if (!drawing) return;
   const ratio = devicePixelRatio || 1;
-  const names = chart.uplot?.series.slice(1).map((series) => [series.label, series._stroke ?? series.stroke(), series.dash ?? []]) ?? [];
+  const names = chart.uplot?.series.slice(1).filter(({ show }) => show).map((series) => [series.label, series._stroke ?? series.stroke(), series.dash ?? []]) ?? [];
   const legend = chart.bars || !chart.lanes ? names : [];
   const canvas = Object.assign(document.createElement("canvas"), { width: drawing.width + 16 * ratio });
   const pen = canvas.getContext("2d");
@@ -151,8 +151,9 @@ function asPicture(chart) {
   save(`${chart.name.replace("/", "-")}.png`, canvas.toDataURL("image/png"));
 }
 
+// Save all points of the curves on display, or the pixels of the image.
 function asTable(chart) {
-  const range = ranges[chart.x];
-  const asked = { name: chart.name, x: byId("axis").value, ...whose(), ...(range ? { from: range[0], to: range[1] } : {}) };
+  const hidden = chart.uplot?.series.filter(({ show }) => !show) ?? [];
+  const asked = { ...chart.query, ...whose(), hide: hidden.map(({ curve }) => curve).join("\n") };
   save(`${chart.name.replace("/", "-")}.csv`, `csv?${new URLSearchParams(asked)}`);
 }

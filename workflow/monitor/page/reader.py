@@ -8,7 +8,6 @@ import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 
 from workflow.errors import ConfigError
@@ -123,6 +122,11 @@ class PageReader:
             with self._lock:
                 self._reader.save_charts()
 
+    def read_all(self) -> None:
+        """Read to the end of the journal, in place of `start`."""
+        self._reader.read()
+        self._catching_up = False
+
     # ------------------------------------------------------------ queries
 
     def news(self, query: Query) -> JsonObject:
@@ -150,33 +154,22 @@ class PageReader:
 
     def chart(self, query: Query) -> JsonObject:
         """Return a chart's curves. Raise KeyError for an unknown name."""
-        low = _number(query, "from", -math.inf)
-        high = _number(query, "to", math.inf)
         width = int(_number(query, "width", 800))
-        mean = int(_number(query, "mean", 1))
-        if not (1 <= width <= WIDEST and mean >= 1 and low <= high):
-            raise ValueError(
-                f"Invalid query: use 1 <= width <= {WIDEST}, mean >= 1 and from <= to."
-            )
+        if not 1 <= width <= WIDEST:
+            raise ValueError(f"Invalid query: use 1 <= width <= {WIDEST}.")
         with self._shown() as page:
-            return self._drawn(page, query, (low, high), width=width, mean=mean)
+            return self._drawn(page, query, width=width)
 
-    def table(self, query: Query) -> str:
-        """Return a chart's points as CSV, never a preview's. Raise KeyError for an unknown name."""
-        low = _number(query, "from", -math.inf)
-        high = _number(query, "to", math.inf)
+    def whole_chart(self, query: Query) -> JsonObject:
+        """Like `chart`, but with all stored points, and never those of a preview."""
         self._note_request()
         with self._lock:
-            page = _page_of(self._reader)
-            chart = page.charts[query["name"]]
-            if not _has_other_axis(chart, query):
-                return chart.table(low, high)
-            drawn = self._drawn(page, query, (low, high), width=charts.ALL, mean=1)
-            return charts.to_csv(replace(chart.about, x=drawn["x"]), drawn)
+            return self._drawn(_page_of(self._reader), query, width=charts.ALL)
 
-    def _drawn(
-        self, page: PageState, query: Query, ends: tuple[float, float], *, width: int, mean: int
-    ) -> JsonObject:
+    def _drawn(self, page: PageState, query: Query, *, width: int) -> JsonObject:
+        ends, mean = asked_range(query), int(_number(query, "mean", 1))
+        if mean < 1 or ends[0] > ends[1]:
+            raise ValueError("Invalid query: use mean >= 1 and from <= to.")
         chart = page.charts[query["name"]]
         if not _has_other_axis(chart, query):
             return chart.drawn(*ends, width=width, mean=mean)
@@ -283,6 +276,11 @@ class PageReader:
             for event in sample_events(self._folder):
                 preview.take(event)
             self._preview = preview
+
+
+def asked_range(query: Query) -> tuple[float, float]:
+    """Return the ends of the x axis that a query asks for."""
+    return _number(query, "from", -math.inf), _number(query, "to", math.inf)
 
 
 def _has_other_axis(chart: charts.Chart, query: Query) -> bool:

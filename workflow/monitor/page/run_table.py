@@ -128,15 +128,19 @@ class RunTable:
         return sorted(range(len(self._readers)), key=rank)
 
     def read(self, *, within_s: float = math.inf) -> JsonObject:
-        """Update rows in turn for up to `within_s`, and return the "keys", "rows" and "notes"."""
+        """Update rows in turn for up to `within_s`, and return the table.
+
+        It has "rows", "notes", the config "keys" that differ, and the "common" values of the rest.
+        """
         until = time.monotonic() + within_s
         for _ in self._readers:
             self._readers[self._next].update()
             self._next = (self._next + 1) % len(self._readers)
             if time.monotonic() >= until:
                 break
-        keys = differing_keys([reader.row.config for reader in self._readers if reader.row.config])
         known = [reader.row for reader in self._readers]
+        configs = [row.config for row in known if row.config]
+        keys = differing_keys(configs)
         labels = object_labels({v: row.sizes.get(v) for row in known for v in row.config.values()})
         rows: list[JsonObject] = [
             {
@@ -159,7 +163,12 @@ class RunTable:
             row["set"] = None if own is None else sets.setdefault(own, len(sets) + 1)
         notes = [OTHER_SETS] * (len(sets) > 1)
         notes += [OTHER_LOSSES.format(sanitise(k)) for k in keys if k.startswith(LOSS_KEYS)][:1]
-        return {"keys": [sanitise(key) for key in keys], "rows": rows, "notes": notes}
+        common = {
+            sanitise(key): sanitise(labels[value])
+            for key, value in (configs[0].items() if configs else ())
+            if key not in keys
+        }
+        return {"keys": [*map(sanitise, keys)], "common": common, "rows": rows, "notes": notes}
 
 
 def table_lines(table: JsonObject) -> Iterator[str]:

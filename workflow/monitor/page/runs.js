@@ -1,16 +1,15 @@
 "use strict";
-// The table that compares runs, with its order, filter and choice of columns. Depends on page.js.
+// The table that compares runs, with its order and its choice of columns. Depends on page.js.
 
 const COLUMNS = [["Run", "name"], ["State", "state"], ["Steps", "steps"], ["Best validation loss", "best"], ["At step", "best_step"], ["Last validation loss", "last"], ["VRMSE", "vrmse"], ["Validation set", "set"], ["Beats persistence for", "useful_steps"], ["Steps in range", "in_range"]];
 const ROLLOUT_COLUMNS = 2; // the last ones, which only next-step models have
 const KEY_COLUMNS = 4; // config keys that are shown at first
-const OPERATORS = { "=": (d) => d === 0, "!=": (d) => d !== 0, "<": (d) => d < 0, "<=": (d) => d <= 0, ">": (d) => d > 0, ">=": (d) => d >= 0 };
 const collator = new Intl.Collator("en", { numeric: true });
 
 let slots = null; // the selected runs; a run keeps its index, and so its colour, while selected
-const ticked = new Map(); // run -> whether the user wants its curves
-const chosenColumns = new Map(); // config key -> whether the user wants its column
-let order = { column: null, sign: 1 };
+const ticked = new Map(recall("ticked")); // run -> whether the user wants its curves
+const chosenColumns = new Map(recall("columns")); // config key -> whether the user wants its column
+let order = recall("order") ?? { column: null, sign: 1 };
 let shownRuns = null;
 
 function selection() {
@@ -26,18 +25,6 @@ function select(preferred) {
   if (slots.join() !== before) turn();
 }
 
-// Return whether a run meets every term of the filter: a word, or a condition such as lr<0.01.
-function matches(row, keys) {
-  const fields = [...COLUMNS.map(([, key]) => [key, row[key]]), ...keys.map((key, i) => [key, row.values[i]])]
-    .map(([key, value]) => [`.${key}`.toLowerCase(), String(value ?? "").toLowerCase()]).filter(([, value]) => value);
-  const text = [row.name, row.state, ...row.values].join(" ").toLowerCase();
-  return byId("filter").value.toLowerCase().replace(/\s*([<>!]?=|[<>])\s*/g, "$1").split(/\s+/).every((term) => {
-    const [, name, operator, wanted] = /^([^<>!=]+)([<>!]?=|[<>])(.+)$/.exec(term) ?? [];
-    const named = fields.filter(([key]) => operator && key.endsWith(`.${name}`));
-    return named.length ? named.some(([, value]) => OPERATORS[operator](value === wanted ? 0 : value - wanted)) : text.includes(term);
-  });
-}
-
 // Return whether each config key is shown. By default, these are the ones that vary most in `rows`.
 function shownKeys(keys, rows) {
   const variety = keys.map((_, i) => new Set(rows.map((row) => row.values[i])).size);
@@ -47,7 +34,10 @@ function shownKeys(keys, rows) {
 
 function columnChoice(key) {
   const box = Object.assign(make("input"), { type: "checkbox" });
-  box.addEventListener("change", () => { chosenColumns.set(key, box.checked); showRuns(shownRuns); });
+  box.addEventListener("change", () => {
+    remember("columns", [...chosenColumns.set(key, box.checked)]);
+    showRuns(shownRuns);
+  });
   const label = make("label", key);
   label.prepend(box);
   return label;
@@ -78,9 +68,9 @@ function setText(node, text) {
 function showRuns(table) {
   shownRuns = table;
   slots ??= table.selected;
-  const matching = table.preferred.filter((run) => matches(table.rows[run], table.keys));
+  const { matching, unknown } = filterRuns(table);
   select(matching);
-  setText(byId("matches"), `${matching.length} of ${table.rows.length} runs`);
+  setText(byId("matches"), [`${matching.length} of ${table.rows.length} runs`, ...unknown.map((name) => `no score or config key is named "${name}"`)].join("; "));
   const heads = [...COLUMNS.map(([title]) => title), ...table.keys];
   const place = document.querySelector("#runs table");
   if (place.dataset.heads !== JSON.stringify(heads) || place.tBodies[0].rows.length !== table.rows.length) {
@@ -115,6 +105,7 @@ function heading(title) {
   button.append(...title.split(/(?<=\.)/).flatMap((word) => [word, make("wbr")]));
   button.addEventListener("click", () => {
     order = { column: title, sign: order.column === title ? -order.sign : 1 };
+    remember("order", order);
     showRuns(shownRuns);
   });
   const cell = Object.assign(make("th"), { scope: "col" });
@@ -127,7 +118,10 @@ function emptyRow(run, columns) {
   node.dataset.run = run;
   node.append(...Array.from({ length: columns }, () => make("td", "", "number")));
   const box = Object.assign(make("input"), { type: "checkbox" });
-  box.addEventListener("change", () => { ticked.set(run, box.checked); showRuns(shownRuns); });
+  box.addEventListener("change", () => {
+    remember("ticked", [...ticked.set(run, box.checked)]);
+    showRuns(shownRuns);
+  });
   node.cells[0].append(box, Object.assign(make("a"), { href: `?run=${run}` }));
   return node;
 }

@@ -4,13 +4,11 @@
 const ALWAYS = ["learning", "run", "stream"]; // sections that are shown even without a chart
 const UNFOLDED = ["inversion", "rollout", "fields", "phase"]; // at first: what the model has learned
 const UNLINKED = ["flow", "learning"]; // they are on the first screen
-const isFirstVisit = !history.state;
+const isFirstVisit = !recall("unfolded");
 const links = new Map(); // section -> its link in the navigation bar
 
-// The sections that the user has unfolded stay so when the page reloads, as it does on a resume.
 function setUpSections() {
-  const unfolded = history.state ?? [...UNFOLDED, location.hash.slice(1)];
-  const remember = () => history.replaceState([...document.querySelectorAll("main > [open]")].map(({ id }) => id), "");
+  const unfolded = [...recall("unfolded") ?? UNFOLDED, location.hash.slice(1)];
   for (const section of document.querySelectorAll("main > *")) {
     const link = Object.assign(make("a", section.querySelector("h2").textContent), { href: `#${section.id}`, hidden: true });
     link.addEventListener("click", (event) => {
@@ -21,7 +19,10 @@ function setUpSections() {
       section.scrollIntoView();
     });
     section.open = unfolded.includes(section.id);
-    section.addEventListener("toggle", () => { remember(); turn(); });
+    section.addEventListener("toggle", () => {
+      remember("unfolded", [...document.querySelectorAll("main > [open]")].map(({ id }) => id));
+      turn();
+    });
     section.querySelector(".charts")?.after(make("p", "", "note constants"));
     links.set(section, link);
   }

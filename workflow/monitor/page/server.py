@@ -2,7 +2,8 @@
 
     /            page.html; page.css, page.js, uPlot have their own routes
     /news        ?since=EVENT          status, and the events after EVENT
-    /csv         ?name=&from=&to=      every point of a chart, as a file
+    /csv         ?name=&from=&to=&mean=&hide=    every point of a chart, but not of `hide`, which
+                                                 has the name of a curve on each line
     /chart       ?name=&width=&from=&to=&mean=   the curves of one chart, reduced to `width` pixels
     /runs        ?runs=0,2             the table of several runs; see comparison.py
     /metrics     for Prometheus; see workflow/monitor/prometheus.py
@@ -42,9 +43,12 @@ FILES = {
     "/": ("page.html", "text/html; charset=utf-8"),
     "/page.css": ("page.css", "text/css; charset=utf-8"),
     "/page.js": ("page.js", "text/javascript; charset=utf-8"),
+    "/choices.js": ("choices.js", "text/javascript; charset=utf-8"),
+    "/filter.js": ("filter.js", "text/javascript; charset=utf-8"),
     "/overview.js": ("overview.js", "text/javascript; charset=utf-8"),
     "/paint.js": ("paint.js", "text/javascript; charset=utf-8"),
     "/runs.js": ("runs.js", "text/javascript; charset=utf-8"),
+    "/saved.js": ("saved.js", "text/javascript; charset=utf-8"),
     "/sections.js": ("sections.js", "text/javascript; charset=utf-8"),
     "/uplot.css": ("uplot/uPlot.min.css", "text/css; charset=utf-8"),
     "/uplot.js": ("uplot/uPlot.iife.min.js", "text/javascript; charset=utf-8"),

@@ -93,6 +93,7 @@ class PageState:
         self._reasons: Counter[tuple[str, str, str]] = Counter()
         self._held_out = 0  # boxes
         self._unread: deque[int] = deque(maxlen=UNREAD)
+        self._produced: deque[tuple[float, int]] = deque(maxlen=UNREAD)  # see `_count_produced`
         self._epoch: int | None = None  # the producer's restart generation
         self._newest = -1  # latest iteration received in that generation
         self._received_t = -math.inf  # when that was
@@ -322,8 +323,12 @@ class PageState:
         for chart in self.charts.values():
             chart.interrupt(t)
 
-    def _run_end(self, event: Event, t: float) -> None:
+    def _heartbeat(self, event: Event, t: float) -> None:
+        self._count_produced(until=t)
         self._extend_timeline(event, t)
+
+    def _run_end(self, event: Event, t: float) -> None:
+        self._heartbeat(event, t)
         if self.overview.tally.ensemble.total:
             self._member(event, t)
 
@@ -332,10 +337,8 @@ class PageState:
             self._lanes.now, self._lanes.changed = t, self.events
 
     def _iteration_produced(self, event: Event, t: float) -> None:
-        step = step_of(event)
-        if step is not None and step > self._newest:
-            self._unread.append(step)
-            self._add("stream/lag", "behind", t, len(self._unread))
+        if (step := step_of(event)) is not None:
+            self._produced.append((t, step))
         done = number(event.get("iterations"))
         if done is not None:
             self._add("stream/rate", "simulated", t, self._slope("simulated", t, done))
@@ -344,6 +347,17 @@ class PageState:
             self._add("stream/held_up", "held up", t, _percent(self._slope("held", wall, blocked)))
         self._add("stream/queue", "waiting", t, number(event.get("waiting")))
 
+    def _count_produced(self, *, until: float) -> None:
+        """Add outputs to the lag, up to the time of an event of the driver.
+
+        The driver buffers its journal, so a live reader gets the producer's events too early.
+        """
+        while self._produced and self._produced[0][0] <= until:
+            t, step = self._produced.popleft()
+            if step > self._newest:
+                self._unread.append(step)
+                self._add("stream/lag", "behind", t, len(self._unread))
+
     def _producer_starts(self, event: Event, t: float) -> None:
         epoch = as_int(event.get("epoch"))
         if epoch == self._epoch:  # a resumed run keeps its position in the same generation
@@ -351,16 +365,19 @@ class PageState:
         else:
             self._epoch, self._newest = epoch, -1
             self._unread.clear()
+            self._produced.clear()
 
     def _forget_backlog(self, event: Event, t: float) -> None:
         """Delete the lag since the latest arrival. A resume has undone the later arrivals."""
         self._unread.clear()
+        self._produced.clear()
         if lag := self.charts["stream/lag"].curves.get("behind"):
             lag.truncate(self._received_t)
             self._changed(["stream/lag"])
 
     def _iteration_received(self, event: Event, t: float) -> None:
         step, boxes = step_of(event), number(event.get("value"))
+        self._count_produced(until=t)
         self._received += 1
         self._received_t = t
         self._newest = self._newest if step is None else step
@@ -617,7 +634,7 @@ def _of_plasma(
 
 _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "run/start": PageState._run_start,
-    "run/heartbeat": PageState._extend_timeline,
+    "run/heartbeat": PageState._heartbeat,
     "run/end": PageState._run_end,
     RESUME: PageState._forget_backlog,
     "run/bottleneck": PageState._bottleneck,
