@@ -56,8 +56,7 @@ def _faults(
 ) -> Iterator[str]:
     tally = overview.tally
     processes = [*overview.lost.listed]
-    divergence = describe_divergence(summary)
-    if status.state in ("failed", "lost") and status.why != f"The run {divergence}":
+    if status.state in ("failed", "lost"):
         outcome = "failed" if status.state == "failed" else "was lost"
         text = f"The run {outcome}: {sanitise(' '.join(status.why.split()), 2000)}"
         if processes and processes[-1].why and processes[-1].why in text:
@@ -66,7 +65,8 @@ def _faults(
         if status.state == "lost" and status.over and folder.exists():
             text = f"{text.rstrip('.')}. {_how_to_resume(folder)}"
         yield text
-    if divergence:
+    divergence = describe_divergence(summary)
+    if divergence and divergence not in status.why:
         yield f"Training {sanitise(divergence)}."
     if tally.digests.differ is not None:
         yield f"Weights: {tally.digests.words()}"

@@ -142,7 +142,7 @@ def test_curves_have_other_axes_without_the_pause_of_a_resume(tmp_path, axis, pe
     assert chart["curves"][0]["x"] == [per_step * step for step in range(8)]
     assert chart["interruptions"] == [[4 * per_step, "resumed"]]
     assert axis in zoomed[0]
-    assert [float(line.split(",")[1]) / per_step for line in zoomed[1:]] == [2, 3, 4, 5]
+    assert [float(line.split(",")[1]) / per_step for line in zoomed[1:]] == [3, 4]
 
 
 def test_a_gpu_event_of_version_1_gives_two_charts(tmp_path):

@@ -27,7 +27,7 @@ const only = saved ? null : new URLSearchParams(location.search).get("run"); // 
 let comparing = only === null && !saved ? null : false; // null until the server has replied, or while a sweep has one run
 let inapplicable = []; // sections
 let reopen = ""; // the command that serves this page again
-let over = false; // the run
+let over = false; // whether the run has ended or is lost
 let life = 0;
 let since = 0; // number of events received
 let times = [0, 1];
@@ -308,7 +308,7 @@ async function update(name, changed) {
   const wanted = { name, width, x: byId("axis").value, mean: name.startsWith("learning/") ? byId("mean").value : 1 };
   if (PLAYED.test(name)) Object.assign(wanted, horizon() === null ? {} : { to: horizon() });
   else if (range) Object.assign(wanted, { from: range[0], to: range[1] });
-  const asked = JSON.stringify([wanted, slots, byId("scale").value, byId("magnify").checked, colour("--ink")]);
+  const asked = JSON.stringify([wanted, slots, over, byId("scale").value, byId("magnify").checked, colour("--ink")]);
   if (chart.changed === changed && chart.asked === asked) {
     if (chart.x === "time" && !range && chart.uplot) chart.uplot.setScale("x", { min: times[0], max: times[1] });
     return;
@@ -467,7 +467,7 @@ function options(chart, payload, width, log) {
         : chart.name === RATIO ? { range: (_, __, high) => [0, 1.05 * Math.max(1, high)] } : payload.range ? { range: payload.range } : {},
     },
     axes: [{ ...axis, size: 30, label: X_LABELS[payload.x] ?? payload.x, labelSize: 16,
-      space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => payload.scatter || payload.x.includes("[") ? distinct(splits) : splits.map((at) => payload.x === "time"
+      space: (_, __, ___, last) => Math.max(60, tickWidth(payload.x, last) + 16), values: (_, splits, __, ___, step) => payload.scatter || payload.x === "elapsed" || payload.x.includes("[") ? distinct(splits) : splits.map((at) => payload.x === "time"
       ? clock(at, step < 60) : Number.isInteger(at) ? String(at) : ""), ...(payload.x === "time" && { splits: timeTicks }) }, { ...axis, ...upright }],
     series: [{ label: payload.x, value: (_, at) => at == null ? (chart.latest.every((v) => v == null) ? "" : over ? "last" : "latest") : payload.x === "time" ? clock(at) : exact(at) }, ...series],
     hooks: { draw: [(plot) => drawMarks(plot, chart)], setSelect: [(plot) => {
