@@ -15,7 +15,7 @@ import yaml
 import zarr
 
 import billow
-from tests.integration.page.test_browser import chromium as chromium
+from tests.integration.page.conftest import chromium as chromium
 from tests.support.command_line import started, wait_for_event
 
 pytestmark = pytest.mark.slow
