@@ -33,6 +33,7 @@ from learners.protocols import (
 )
 from learners.replay_policies import Uniform
 from workflow.data.abilities.context_arrays import context_of, is_context, with_parameters
+from workflow.data.abilities.patches import PLACE, is_part, place_array
 from workflow.data.abilities.ragged import SHAPES, is_ragged, split
 from workflow.data.abilities.transform_abilities import Sampler, supports
 from workflow.data.arrays import stored
@@ -124,6 +125,7 @@ class Shard:
         self._ragged = ragged
         self._meshes = meshes or EDGES in arrays
         self._sampler = sampler
+        self._takes_parts = getattr(sampler, "cuts_domain", False)
         self._defers = defers
         self._keep = keep
         self._draw = draw
@@ -166,6 +168,8 @@ class Shard:
                 inserted.
         """
         shapes = dict(self._store.shapes) if self._store else {}
+        if self._takes_parts and samples and (PLACE in shapes or is_part(samples[0].box)):
+            samples = [replace(s, arrays={**s.arrays, PLACE: place_array(s.box)}) for s in samples]
         for sample in samples:
             self._check(sample, shapes)
         unseen: list[Key] = []
@@ -260,10 +264,10 @@ class Shard:
                 )
             got = sample.arrays[name].shape
             wanted = shapes.setdefault(name, got)
-            if got != wanted and self._meshes and not self._ragged:
+            if got != wanted and (self._meshes or PLACE in sample.arrays) and not self._ragged:
                 if self._memory_bytes is not None and not self._by_reference():
                     raise DataError(
-                        "Meshes of different sizes cannot spill. Remove replay.memory_mb."
+                        "Meshes or boxes of different sizes cannot spill. Remove replay.memory_mb."
                     )
             elif got != wanted and not self._ragged:
                 raise DataError(
@@ -324,7 +328,7 @@ class Shard:
         large = pieces and sum(example[name].nbytes for name in shapes) >= stored.LARGE_BYTES
         has_room = self._memory_bytes is None
         spills = large and any(piece.source.spills for piece in pieces)
-        if spills or (has_room and (large or self._meshes)):
+        if spills or (has_room and (large or self._meshes or PLACE in shapes)):
             return ReferenceStore(shapes)
         slots = max(recent, self._recent_size) + self._reservoir_size
         return SampleStore(shapes, slots=slots, limit=self._memory_bytes, folder=self._folder)

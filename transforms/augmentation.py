@@ -9,11 +9,11 @@ from dataclasses import replace
 import numpy as np
 
 from transforms.fields import Patch
-from transforms.patches import WALL_SHARE, DomainPatch, ValidationPatch
+from transforms.patches import DomainPatch
 from workflow.data.abilities import ragged
 from workflow.data.abilities.context_arrays import context_of, without_context
 from workflow.data.abilities.network_traits import NetworkTraits
-from workflow.data.abilities.patches import RIM
+from workflow.data.abilities.patches import PLACE, RIM, place_array, placed_box
 from workflow.data.abilities.transform_abilities import KeepsReferences, RedrawsEvenly, supports
 from workflow.data.arrays import stored
 from workflow.data.protocols import Normaliser, Transform
@@ -35,8 +35,7 @@ class Augmenter:
         history: The number of input frames of a time window.
         meshes: Whether the samples lie on meshes of any size.
         traits: Those of the network, if its model skips the rim of a patch.
-        repeated: See `DomainPatch`.
-        has_states: See `ValidationPatch`.
+        repeated, has_states: See `DomainPatch`.
 
     Attributes:
         cuts_domain: Whether the samples are patches for a model of the whole domain.
@@ -59,14 +58,15 @@ class Augmenter:
         self.cuts_domain = traits is not None and len(patches) == 1
         if traits is not None and self.cuts_domain:
             ((i, patch),) = patches
-            is_last = i == len(stages) - 1
-            even = DomainPatch(
-                size=patch.size, traits=traits, keeps_sides=is_last, repeated=(*repeated,)
+            self._stages[i] = training = DomainPatch(
+                size=patch.size,
+                traits=traits,
+                keeps_sides=i == len(stages) - 1,
+                repeated=(*repeated,),
+                history=history,
+                has_states=has_states,
             )
-            self._stages[i] = replace(even, wall_share=WALL_SHARE)
-            self._scoring_stages[i] = ValidationPatch(
-                **vars(even), history=history, has_states=has_states
-            )
+            self._scoring_stages[i] = training.for_validation()
         self._normaliser = normaliser
         self._history = history
         self._meshes = meshes
@@ -79,23 +79,24 @@ class Augmenter:
             PayloadLost: A frame was lost with its machine.
         """
         data = without_context(raw)
-        samples = [self._drawn(sample, rng) for sample in ragged.split(data)]
-        for name in () if self._meshes else data:
+        context = stored.fetched(context_of(raw))
+        wholes = ragged.split(data)
+        places = context.pop(PLACE, [None] * len(wholes))
+        samples = [self._drawn(one, at, rng) for one, at in zip(wholes, places, strict=True)]
+        for name in () if self._meshes else wholes[0]:
             shapes = sorted({sample[name].shape for sample in samples})
             if len(shapes) > 1:
                 raise ConfigError(f"replay.augment must give '{name}' one shape, got {shapes}.")
         arrays = ragged.combine([*map(stored.fetched, samples)])
-        return RawSamples(
-            arrays | stored.fetched(context_of(raw)), self._normaliser, moments
-        ).gather()
+        return RawSamples(arrays | context, self._normaliser, moments).gather()
 
     def cut(self, sample: Sample) -> Sample:
         """Give a validation sample the size of a training sample, in the same way in every run."""
         step = sample.member.step if sample.member else sample.iteration
         rng = np.random.default_rng([abs(step), sample.box.index])
         data = without_context(sample.arrays)
-        arrays = self._drawn(data, rng, only_sizes=True)
-        if all(arrays[name].shape == array.shape for name, array in data.items()):
+        arrays = self._drawn(data, place_array(sample.box), rng, only_sizes=True)
+        if RIM not in arrays and all(arrays[n].shape == a.shape for n, a in data.items()):
             return sample
         copies = {name: np.array(array) for name, array in arrays.items()}
         spread = self._spread(data) if self.cuts_domain else ()
@@ -110,13 +111,20 @@ class Augmenter:
         return (*np.sqrt(np.nan_to_num(variances)).tolist(),)
 
     def _drawn(
-        self, arrays: Arrays, rng: np.random.Generator, *, only_sizes: bool = False
+        self,
+        arrays: Arrays,
+        place: Array | None,
+        rng: np.random.Generator,
+        *,
+        only_sizes: bool = False,
     ) -> Arrays:
         """Apply the stages, and again while that leaves an array without a valid value."""
         shapes = step_shapes(arrays, self._history).values()
         grid = max(shapes, key=lambda shape: (len(shape), math.prod(shape[1:])))[1:]
         steps = count_steps(arrays, self._history)
         box = Box(index=0, offset=(0,) * len(grid), extent=grid[::-1])
+        if self.cuts_domain and place is not None and place.size == 3 * len(grid):
+            box = placed_box(place)
         whole = Frame(stream="replay", iteration=0, time_s=0.0, dt_s=0.0, box=box, arrays=arrays)
         for _ in range(ATTEMPTS):
             frame = whole

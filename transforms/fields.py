@@ -477,7 +477,8 @@ class Assemble(_FieldStage):
         if box.domain is not None and box.extent != box.domain.shape:
             raise ConfigError(
                 f"Assemble got {box.extent} of the domain's {box.domain.shape} cells. Remove "
-                "source.tiles, which divides the domain."
+                "source.tiles, which divides the domain. To train on tiles, remove Assemble "
+                "instead, and put transforms.fields:Patch into replay.augment."
             )
         return frame
 
@@ -501,7 +502,7 @@ class Crop(_FieldStage):
             for ends, cells in zip(region, grid, strict=True):
                 if any(abs(end or 0) > cells for end in ends) or not range(cells)[slice(*ends)]:
                     raise ConfigError(f"Crop.region {region} is empty or exceeds the grid {grid}.")
-            return _cells(array, [slice(*ends) for ends in region])
+            return cells_of(array, [slice(*ends) for ends in region])
 
         return _map_fields(frame, crop)
 
@@ -571,7 +572,7 @@ class Patch(_FieldStage):
         """Keep some cells along each axis of the coarsest grid."""
         fields = meshes.on_grid(frame) | meshes.beside_grid(frame)
         where = partial(locality.index_of, cells, grid)
-        return _with(frame, {name: _cells(a, where(a.shape)[1:]) for name, a in fields.items()})
+        return _with(frame, {name: cells_of(a, where(a.shape)[1:]) for name, a in fields.items()})
 
     def _corner(self, grid: Array, size: Array, rng: np.random.Generator) -> Array:
         return np.asarray(rng.integers(grid - size + 1))
@@ -618,7 +619,7 @@ class Coarsen(_FieldStage):
                     "factor, or put transforms.fields:Crop first."
                 )
             if self.method == "first":
-                return _cells(array, [slice(None, None, f) for f in factor])
+                return cells_of(array, [slice(None, None, f) for f in factor])
             blocks = [n for cells, f in zip(grid, factor, strict=True) for n in (cells // f, f)]
             within = tuple(range(-1, -len(blocks), -2))
             cells = array.reshape(*leading, *blocks)
@@ -677,11 +678,12 @@ def _with(frame: Frame, arrays: Mapping[str, Array]) -> Frame:
     return replace(frame, arrays={**frame.arrays, **arrays})
 
 
-def _cells(array: Array | stored.StoredArray, where: Sequence[Any]) -> Array:
+def cells_of(array: Array | stored.StoredArray, where: Sequence[Any]) -> Array:
+    """Index the last axes of an array. Of a stored one, only these cells are copied."""
     if isinstance(array, stored.StoredArray):  # cut its pieces, which hold whole channels
         grid = array.shape[-len(where) :]
         values = stored.fetch(array.pieces)
-        parts = [_cells(values[piece.id].reshape(-1, *grid), where) for piece in array.pieces]
+        parts = [cells_of(values[piece.id].reshape(-1, *grid), where) for piece in array.pieces]
         cut = np.concatenate(parts, dtype=array.dtype)
         return cut.reshape(*array.shape[: -len(where)], *cut.shape[1:])
     return array[..., *where]

@@ -181,5 +181,5 @@ def solve_mixture(state: Array, coarsening: float) -> Iterator[Array]:
 FLOWS = {
     "gas": Flow(gas_start, solve_gas, cells=320, spin_up=0, coarsenings=(4 / 3, 2)),
     "vortices": Flow(vortex_start, solve_vortices, cells=288, spin_up=25, coarsenings=(2, 3, 4)),
-    "mixture": Flow(mixture_start, solve_mixture, cells=128, spin_up=15, coarsenings=(4 / 3, 2)),
+    "mixture": Flow(mixture_start, solve_mixture, cells=288, spin_up=15, coarsenings=(4 / 3, 2)),
 }

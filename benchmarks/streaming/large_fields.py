@@ -28,7 +28,7 @@ import yaml
 
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
-from workflow.commands.suggestion.config_text import ASSEMBLE, render_block
+from workflow.commands.suggestion.config_text import ASSEMBLE, Training, render_block
 from workflow.commands.suggestion.reach import Travel
 from workflow.commands.suggestion.suggest_fields import storage_settings
 from workflow.driver.planning.recipe import UNROLL
@@ -118,7 +118,11 @@ def config_of_init(planes: int = SMALL) -> dict[str, Any]:
     grid = (planes, *PLANE)
     window = {"use": "transforms.fields:NextStep", "records": ["u"], "unroll": UNROLL}
     patch = {"use": "transforms.fields:Patch", "size": Travel(grid).patch_size()}
-    storage = storage_settings(math.prod(grid), window, in_patches=True)
+    storage = storage_settings(
+        math.prod(grid),
+        window,
+        Training(validation={}, batch_size=2, patch=Travel(grid).patch_size()),
+    )
     training = {"batch_size": 2, "batches_per_sample": 0.16, "augment": [patch]}
     return config() | {
         "transforms": {"count": 1, "chain": [ASSEMBLE, window]},

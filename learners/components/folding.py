@@ -48,6 +48,11 @@ def in_blocks(
     return output
 
 
+def first_half(length: int, size: int) -> int:
+    """Return the cells of an axis whose blocks begin at its first cell."""
+    return length // (2 * size) * size
+
+
 def _two_halves(
     length: Any, size: int, reach: int, wraps: bool, device: torch.device
 ) -> tuple[Tensor, Tensor]:
@@ -55,7 +60,7 @@ def _two_halves(
     is_uneven = (length % size + size - 1) // size  # 0 or 1, without a branch
     count = (length // size + (2 * reach + 1) * is_uneven) * size
     places, cells = (torch.arange(n, device=device) for n in (count, length))
-    middle, added = (places.new_full((), n) for n in (length // (2 * size) * size, count - length))
+    middle, added = (places.new_full((), n) for n in (first_half(length, size), count - length))
     sources = places - added * (places >= middle + reach * size)
     return cells_at(sources, length, wraps=wraps), cells + added * (cells >= middle)
 

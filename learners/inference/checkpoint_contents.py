@@ -24,8 +24,10 @@ from workflow.data.arrays.digests import digest_of_weights
 from workflow.data.arrays.stored import is_intact
 from workflow.data.contract import extremes
 from workflow.data.protocols import SELF_CHECK
+from workflow.data.tiles import WHOLE
 from workflow.data.types import Array
 from workflow.data.windows.steps import single_step
+from workflow.ingest.local.trained_chain import learns_whole_domain
 from workflow.migrations.stored_text import keep_stored_text
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
@@ -46,7 +48,7 @@ def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
     place = best_or_all(place)
     path, (state, moments, facts) = read_newest_valid(place, lambda p: (p, read_checkpoint(p)))
     weights = inference_weights(state)
-    about = build_header(facts, weights, moments) | source_facts(path)
+    about = source_facts(path) | build_header(facts, weights, moments)
     saved = resume_arrays(path)
     about |= extremes.to_header(stored_extremes(path))
     about |= {key: facts[key] for key in (SELF_CHECK, plugin_code.KEY) if key in facts}
@@ -71,7 +73,9 @@ def build_header(
         if supports(stage, DescribesUnits):
             units.update(stage.units())
     window = autoregressive_stage(chain)
+    is_whole = learns_whole_domain(chain, kept["replay"].get("augment", ()))
     return {
+        **({"tiles": dict(WHOLE)} if is_whole else {}),
         **({"history": window.history} if window else {}),
         "model": kept["learners.model"],
         "normaliser": kept["transforms.normaliser"],

@@ -18,12 +18,16 @@ from learners.inference.swapped_axes import swapped_grids
 from learners.inference.trained import TrainedModel
 from learners.runtime.tracing import is_traced
 from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.model_abilities import ModelAttributes
 from workflow.data.contract import DataContract, Difference
 from workflow.data.contract.comparison import describe_mesh, mesh_differences
 from workflow.data.windows.steps import EDGES, INPUT, POSITIONS
 from workflow.errors import DataError
 
 log = logging.getLogger(__name__)
+
+SAME_CELLS = "Check that the cell size is the same."
+CLOSED = "`conserved` takes these cells for the whole domain. For a part of one, use `model.part`."
 
 
 class InputCheck:
@@ -38,6 +42,8 @@ class InputCheck:
     ) -> None:
         self._contract = trained.contract
         self._samples = {name: array.shape[1:] for name, array in trained.examples.items()}
+        self._takes_parts = trained.takes_parts
+        self._conserves = bool(ModelAttributes(trained.model).conserved)
         self._needs = needs
         self._parameters = parameters
         self._boundaries = boundaries
@@ -104,7 +110,7 @@ class InputCheck:
         self._last_shapes = shapes
 
     def _refuse_swapped_axes(self, tensors: Mapping[str, Tensor]) -> None:
-        for name in tensors.keys() & self._samples.keys():
+        for name in () if self._takes_parts else tensors.keys() & self._samples.keys():
             known, found = self._samples[name][1:], tuple(tensors[name].shape[2:])
             if found in swapped_grids(known, self._contract) and found not in self._grids:
                 raise DataError(
@@ -128,11 +134,12 @@ class InputCheck:
                 yield difference
 
     def _of_grid(self, tensors: Mapping[str, Tensor]) -> Iterator[Difference]:
-        if INPUT in tensors and INPUT in self._samples:
+        if INPUT in tensors and INPUT in self._samples and not self._takes_parts:
             known, found = self._samples[INPUT][1:], tuple(tensors[INPUT].shape[2:])
             if found != known and found not in self._grids and _is_whole(known, self._contract):
                 text = f"The grid has {found} cells, but the model uses {known}"
-                yield Difference("grid", text, "Check that the cell size is the same.")
+                doubt = f"{SAME_CELLS} {CLOSED}" if self._conserves else SAME_CELLS
+                yield Difference("grid", text, doubt)
 
     def _of_meshes(self, tensors: Mapping[str, Tensor]) -> Iterator[Difference]:
         if POSITIONS not in tensors or not (self._contract.edge_length or self._contract.region):

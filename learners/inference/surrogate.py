@@ -19,6 +19,7 @@ from learners.context import context_tensors
 from learners.inference.fill_values import as_tensor, without_fills
 from learners.inference.function import PhysicalFunction
 from learners.inference.parameters import Named, as_dict, device_of
+from learners.inference.part import Part, halo_of
 from learners.inference.physical import as_module
 from learners.inference.printing import describe_model
 from learners.inference.rollout import input_frames, roll_out
@@ -64,6 +65,7 @@ class Surrogate:
         moments: The normaliser's statistics.
         follower: Loads the later checkpoints, if the model came from a run folder.
         trust: The packages whose transforms may read a file for it.
+        takes_parts: Whether its inputs are known to be parts of a domain.
     """
 
     model: Any
@@ -74,6 +76,7 @@ class Surrogate:
     moments: Mapping[str, Array]
     follower: Follower | None = field(default=None, compare=False)
     trust: tuple[str, ...] = field(default=(), compare=False)
+    takes_parts: bool = False
 
     def __repr__(self) -> str:
         return describe_model(self, self.parameter_ranges)
@@ -165,6 +168,23 @@ class Surrogate:
             ConfigError: The normaliser does more than shift and scale.
         """
         return as_module(self)
+
+    @property
+    def halo(self) -> int | None:
+        """The most cells that a `part` needs beyond a cut, or None if it needs the whole grid."""
+        return halo_of(ModelAttributes(self.model).traits)
+
+    def part(self, grid: Sequence[int], cells: Sequence[slice]) -> Part:
+        """Return the model for one rank's part of a domain. Its values are those of the whole grid.
+
+        Args:
+            grid: The cells of the whole domain along each axis, in array order.
+            cells: For each axis, the slice of them that the rank owns.
+
+        Raises:
+            DataError: The network does not declare a finite reach, or a slice is empty.
+        """
+        return Part(self, grid, cells)
 
     def eval(self) -> Surrogate:
         """Return this model, which always predicts in evaluation mode."""

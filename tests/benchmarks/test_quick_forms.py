@@ -19,6 +19,7 @@ NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or a solver
     "two_hosts",
 }
 TAKE_MINUTES = {"attack", "box_turns", "diagnosis", "large_simulation", "stages", "whole_job"}
+TAKE_MINUTES |= {"parts"}
 UNMEASURED = {  # probably a minute or more
     "all_reduce",
     "density",

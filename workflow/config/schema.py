@@ -63,7 +63,7 @@ class TransformsConfig(ConfigSection):
         "SameHostFirst",
         description="How boxes are assigned to actors: `SameHostFirst`, `RoundRobin`, `Balanced`, "
         "`Broadcast`, or a plug-in such as `{use: workflow.ingest.assignments:Slabs, axis: "
-        "y}`.",
+        "y}`. If the whole domain is one tile, the default is `RoundRobin`.",
     )
     boxes_per_actor: Count | None = Field(
         None,

@@ -16,11 +16,21 @@ from workflow.data.protocols import Arrival
 from workflow.data.types import Box, Domain, Dropped, Frame
 
 Tiles = Mapping[str, int]  # position axis -> number of tiles
+WHOLE: Tiles = {"x": 1}
+SLAB_CELLS = 2**21
 
 
 def make_tiles(domain: Domain | None, tiles: Tiles) -> tuple[Box, ...]:
     """Return the tiles as boxes. The index varies fastest along the alphabetically first axis."""
     return _tiles_of(domain, tuple(tiles.items()))
+
+
+def make_slabs(domain: Domain) -> tuple[Box, ...]:
+    """Return tiles across the slowest axis, in which one process can read a grid of any size."""
+    count = min(math.ceil(math.prod(domain.shape) / SLAB_CELLS), domain.shape[-1])
+    return make_tiles(
+        domain, WHOLE if count == 1 or "r" in domain.axes else {domain.axes[-1]: count}
+    )
 
 
 @lru_cache(4)

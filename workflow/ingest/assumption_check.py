@@ -7,12 +7,13 @@ nor does the change across a gap or a restart.
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NoReturn
 
 import numpy as np
 
+from workflow.data.abilities.patches import is_part
 from workflow.data.types import Array, Box, Member
 from workflow.data.windows import TimeWindows
 from workflow.errors import ConfigError
@@ -23,8 +24,8 @@ PERIODIC = "learners.model.network.periodic"
 CONSERVED = "learners.model.conserved"
 REPEATED = "learners.model.repeated"
 OF_PARTS = (
-    " A tile or one rank's box is neither periodic nor closed; Assemble joins them, and a Patch in "
-    "replay.augment keeps both."
+    " A tile or one rank's box is neither periodic nor closed. Join them with Assemble, or put a "
+    "Patch into replay.augment."
 )
 HARMFUL = 0.003  # of a channel's largest standard deviation, by which its mean may drift in all
 EDGE_OUTPUTS = 4  # with a discontinuity at the edge, which show a wall
@@ -66,7 +67,7 @@ class AssumptionCheck:
 
     def add(
         self,
-        evidence: Iterable[Evidence],
+        evidence: Sequence[Evidence],
         samples: Collection[int],
         *,
         iteration: int,
@@ -85,7 +86,7 @@ class AssumptionCheck:
         self._check_static()
         windows = self._windows
         steps = (min(windows.length, windows.validation_length) - 1) * windows.stride
-        for new in evidence:
+        for new in self._assumed.combined(evidence):
             key = member.index if member else -1, new.box.index
             track = self._tracks.setdefault(key, _Track(deque(maxlen=max(1, steps))))
             track.pending.append((track.latest, new))
@@ -143,7 +144,7 @@ class AssumptionCheck:
 
     def _check_integrals(self, track: _Track, before: Integrals | None, output: Evidence) -> None:
         now = output.integrals
-        if before is None or now is None:
+        if before is None or now is None or before.projection.shape != now.projection.shape:
             return
         weights, means, squares = now.moments.T
         drift = means - before.moments[:, 1]
@@ -166,8 +167,8 @@ class AssumptionCheck:
             )
 
     def _refuse(self, text: str, box: Box) -> NoReturn:
-        is_part = box.domain is not None and box.extent != box.domain.shape
-        raise ConfigError(text + OF_PARTS if is_part else text)
+        is_of_part = is_part(box) and not self._assumed.of_domain
+        raise ConfigError(text + OF_PARTS if is_of_part else text)
 
 
 def override(key: str, values: Sequence[int]) -> str:

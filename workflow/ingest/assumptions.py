@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.abilities.patches import cut_sides, is_part
 from workflow.data.types import Array, Box, Frame, Sample
 from workflow.data.windows.steps import TARGET
 from workflow.data.windows.tracks import NOW
@@ -23,7 +24,8 @@ from workflow.scoring.domain import (
     ROUNDING,
     CellSizes,
     lines_along,
-    moments_of,
+    sums_of,
+    weights_along_axes,
     without_repeats,
 )
 
@@ -46,12 +48,18 @@ class Integrals(NamedTuple):
     """Those of the conserved channels, each with one row per channel.
 
     Attributes:
-        moments: The weight of the valid cells, their mean and their mean square.
+        sums: See `workflow.scoring.domain.sums_of`.
         projection: See `workflow.ingest.sketches`.
     """
 
-    moments: Array
+    sums: Array
     projection: Array
+
+    @property
+    @np.errstate(all="ignore")
+    def moments(self) -> Array:
+        """The weight of the valid cells, their mean and their mean square."""
+        return np.column_stack([self.sums[:, 0], self.sums[:, 1:] / self.sums[:, :1]])
 
 
 class Evidence(NamedTuple):
@@ -66,13 +74,19 @@ class Evidence(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Assumptions:
-    """The network's `periodic`, the settings of `Supervised`, and the layout's static inputs."""
+    """The network's `periodic`, the settings of `Supervised`, and the layout's static inputs.
+
+    Attributes:
+        of_domain: Whether they are about the whole domain, and not about each box. A box then
+            shows nothing of the axes that it divides.
+    """
 
     periodic: bool | Sequence[bool] = False
     conserved: Sequence[int] = ()
     repeated: Sequence[int] = ()
     cell_sizes: CellSizes = ()
     static: Sequence[str] = ()
+    of_domain: bool = False
 
     @np.errstate(all="ignore")
     def evidence(self, made: Sample | Frame) -> Evidence | None:
@@ -82,15 +96,33 @@ class Assumptions:
         stored = made.arrays.get(NOW, made.arrays.get(TARGET))
         if stored is None or not self._fits(stored):
             return None
-        counts = enumerate(self.repeated)
+        axes = stored.ndim - 1
+        is_cut = [self.of_domain and any(cuts) for cuts in cut_sides(made.box, [True] * axes)]
+        repeated = [0 if cut else n for n, cut in zip(self.repeated, is_cut, strict=False)]
+        counts = enumerate(repeated)
         uncopied = [i for i, n in counts if n and not _count_copies(lines_along(stored, i), [n])]
-        field = without_repeats(stored, self.repeated)
+        field = without_repeats(stored, repeated)
         found = {}
-        for axis, wraps in enumerate(np.resize(self.periodic, field.ndim - 1)):
-            if wraps and field.shape[1 + axis] >= MIN_CELLS:
+        for axis, wraps in enumerate(np.resize(self.periodic, axes)):
+            if wraps and not is_cut[axis] and field.shape[1 + axis] >= MIN_CELLS:
                 found[axis] = _discontinuity(lines_along(field, axis))
         discontinuities = {axis: one for axis, one in found.items() if one is not None}
-        return Evidence(made.box, field.ndim - 1, self._integrals(field), discontinuities, uncopied)
+        integrals = self._integrals(stored, made.box if any(is_cut) else None)
+        return Evidence(made.box, axes, integrals, discontinuities, uncopied)
+
+    def combined(self, evidence: Sequence[Evidence]) -> Sequence[Evidence]:
+        """Give the first part of an output the integrals of the domain, if all parts were read."""
+        if not (self.of_domain and evidence and is_part(evidence[0].box)):
+            return evidence
+        first, *others = sorted(evidence, key=lambda one: one.box.index)
+        assert first.box.domain is not None
+        domain = math.prod(first.box.domain.shape)
+        parts = [(e.integrals, math.prod(e.box.extent)) for e in (first, *others) if e.integrals]
+        whole = None
+        if sum(cells for _, cells in parts) == domain:
+            projections = [one.projection * math.sqrt(cells / domain) for one, cells in parts]
+            whole = Integrals(np.sum([one.sums for one, _ in parts], 0), np.hstack(projections))
+        return [first._replace(integrals=whole), *(one._replace(integrals=None) for one in others)]
 
     def _fits(self, field: Array) -> bool:
         """The model reports settings that do not suit its arrays."""
@@ -99,11 +131,19 @@ class Assumptions:
         has_axes = lengths <= {0, field.ndim - 1}
         return field.ndim > 1 and has_axes and max(self.conserved, default=0) < len(field)
 
-    def _integrals(self, field: Array) -> Integrals | None:
+    def _integrals(self, field: Array, part: Box | None) -> Integrals | None:
         if not self.conserved:
             return None
-        moments = [moments_of(field[channel], self.cell_sizes) for channel in self.conserved]
-        return Integrals(np.array(moments), projection_of(field)[[*self.conserved]])
+        grid, cells = field.shape[1:], [slice(None)] * (field.ndim - 1)
+        if part is not None and part.domain and (any(self.cell_sizes) or any(self.repeated)):
+            if grid != part.extent[::-1]:
+                return None  # a transform has changed the cells, so their weights are unknown
+            grid = part.domain.shape[::-1]
+            cells = [slice(*part.spans[axis][:2]) for axis in part.axes[::-1]]
+        weights = weights_along_axes(self.cell_sizes, self.repeated, grid)
+        vectors = [vector[own] for vector, own in zip(weights, cells, strict=True)]
+        sums = [sums_of(field[channel], vectors) for channel in self.conserved]
+        return Integrals(np.array(sums), projection_of(field)[[*self.conserved]])
 
 
 def _count_copies(lines: Array, counts: Iterable[int]) -> int:

@@ -4,6 +4,10 @@ Boxes take turns in a seeded random order, which is drawn again once all have ha
 lasts for several outputs if samples are made of consecutive ones. The choice comes before the
 assignment to readers, so a box's chance does not depend on its host, nor on which readers are up.
 A box without the particles that the chain needs gives its turn to the next one in the order.
+
+For a model of the whole domain, half of the tiles are instead drawn in proportion to their
+`workflow.ingest.activity`. That is measured in the two outputs before a turn. The first turn draws
+them after its own first two outputs.
 """
 
 from __future__ import annotations
@@ -12,18 +16,21 @@ import math
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from itertools import islice
+from typing import Any
 
 import numpy as np
 
 from workflow.config.loader import Config
 from workflow.data.abilities.transform_abilities import parameter_names, static_records
 from workflow.data.protocols import Transform
-from workflow.data.types import Box, Member
+from workflow.data.types import Array, Box, Member
 from workflow.ingest.assignments import Broadcast, build_assignment
 from workflow.ingest.chain import description as chains
+from workflow.ingest.local.trained_chain import learns_whole_domain
 
 WINDOWS_PER_TURN = 4  # the outputs of the first give no samples
 HISTORIES_PER_TURN = 20  # the samples of the first have a padded history
+MEASURED = 2  # consecutive outputs, which show the activity
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -38,6 +45,7 @@ class BoxChoice:
         reads_first: The first output is read whole, as it may have what is written only once.
         chain: The transforms, which may select boxes themselves.
         needed: The species and meshes that they read.
+        follows_activity: Whether the boxes are tiles of a single simulation's fields.
     """
 
     per_reader: int
@@ -47,6 +55,7 @@ class BoxChoice:
     reads_first: bool = False
     chain: Sequence[Transform] = ()
     needed: frozenset[str] = frozenset()
+    follows_activity: bool = False
 
     @classmethod
     def of(cls, config: Config, chain: Sequence[Transform]) -> BoxChoice | None:
@@ -65,6 +74,8 @@ class BoxChoice:
         is_divided = config.source.ensemble is None and not is_shared
         keeps_values = any(map(static_records, chain)) or bool(parameter_names(chain))
         records = chains.required_records(chain)
+        is_single = config.source.ensemble is None and not config.source.secondary_streams
+        has_parts = bool(config.source.tiles) and learns_whole_domain(chain, config.replay.augment)
         return cls(
             per_reader=transforms.boxes_per_actor,
             readers=transforms.count if is_divided else 1,
@@ -73,6 +84,7 @@ class BoxChoice:
             reads_first=windows is not None and keeps_values,
             chain=chain,
             needed=frozenset(record.partition("/")[0] for record in records),
+            follows_activity=is_single and has_parts and turn > MEASURED,
         )
 
     @property
@@ -84,16 +96,41 @@ class BoxChoice:
         """Return whether an output with so many boxes to choose from gets a new choice."""
         return boxes > self.count and ordinal > 0 and not ordinal % self.turn
 
+    def measures(self, boxes: int, ordinal: int) -> bool:
+        """Return whether the activity of so many tiles is measured in an output."""
+        is_due = ordinal < MEASURED or (ordinal + MEASURED) % self.turn < MEASURED
+        return self.follows_activity and boxes > self.count and is_due
+
+    def drawn_at(self, ordinal: int) -> int:
+        """Return the output before which the active tiles of this one were drawn."""
+        return min(ordinal, max(MEASURED, ordinal - ordinal % self.turn))
+
     def places(
-        self, boxes: int, ordinal: int, member: Member | None, empty: Set[int] = frozenset()
+        self,
+        boxes: int,
+        ordinal: int,
+        member: Member | None,
+        empty: Set[int] = frozenset(),
+        activity: Array | None = None,
     ) -> list[int]:
-        """Return which of so many boxes are read."""
+        """Return which of so many boxes are read, given the `activity` of each at `drawn_at`."""
         if boxes <= self.count or (self.reads_first and not ordinal):
             return [*range(boxes)]
-        cycle, turn = divmod(ordinal // self.turn, math.ceil(boxes / self.count))
+        active = self._active(activity, ordinal) if np.shape(activity) == (boxes,) else []
+        in_turn = max(1, self.count // 2) if self.follows_activity else self.count
+        cycle, turn = divmod(ordinal // self.turn, math.ceil(boxes / in_turn))
         rng = np.random.default_rng([self.seed, cycle, member.index if member else 0])
-        order = np.roll(rng.permutation(boxes), -turn * self.count).tolist()
-        return [*islice((place for place in order if place not in empty), self.count)]
+        order = np.roll(rng.permutation(boxes), -turn * in_turn).tolist()
+        others = (place for place in order if place not in empty and place not in active)
+        return [*active, *islice(others, self.count - len(active))]
+
+    def _active(self, activity: Any, ordinal: int) -> list[int]:
+        count = min(math.ceil(self.count / 2), np.count_nonzero(activity))
+        if not count:
+            return []
+        rng = np.random.default_rng([self.seed, self.drawn_at(ordinal)])
+        drawn = rng.choice(len(activity), count, replace=False, p=activity / activity.sum())
+        return [*map(int, drawn)]
 
     def empty_places(self, empty_species: Sequence[Set[str]]) -> set[int]:
         """Return the places of the boxes to pass over, given the `Box.empty_species` of each.

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from workflow.data.arrays.stored import Source
 from workflow.data.contract import DataContract
 from workflow.data.protocols import Normaliser, Transform
-from workflow.data.types import Box, Dropped, Frame, Key, Member, Sample, StreamState
+from workflow.data.types import Array, Box, Dropped, Frame, Key, Member, Sample, StreamState
 from workflow.data.windows.division import Findings, Outline
 from workflow.ingest.assumptions import Evidence
 from workflow.ingest.chain import measure
@@ -88,6 +88,7 @@ class TransformRequest:
     slots: int = 0  # number of objects for large arrays; see `packing`
     poll_next: bool = False  # whether to poll afterwards, which saves a call
     read_only: bool = False  # whether only the result's `fingerprint` is wanted
+    planes: Sequence[int] = ()  # to sum; see `workflow.ingest.activity`
 
     @property
     def payloads(self) -> int:
@@ -154,6 +155,7 @@ class TransformResult(ReadResult, SampleResult):
     outline: Outline | None = None  # of the frames, if several actors hold their time windows
     sketches: Sketches | None = None  # of the frames or samples, if a replay policy may use them
     evidence: Sequence[Evidence] = ()  # on the config's assumptions
+    plane_sums: Array | None = None  # of the request's `planes`
 
 
 # ---------------------------------------------------------------- time windows

@@ -16,7 +16,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -98,12 +98,17 @@ def lines_along(frame: Array, axis: int) -> Array:
 
     As a field, they give the same findings about their last axis.
     """
-    moved = np.moveaxis(frame, 1 + axis, -1)[:, None]
-    across = moved.shape[1:-1]
+    return np.asarray(frame[:, *line_cells(frame.shape[1:], axis)], np.float64)
+
+
+def line_cells(grid: Sequence[int], axis: int) -> list[Array]:
+    """Return the index of the cells of `lines_along`."""
+    across = [1 if other == axis else length for other, length in enumerate(grid)]
     count = math.prod(across)
     chosen = np.linspace(0, count - 1, min(count, MAX_LINES)).astype(int)
-    index: Any = (slice(None), *np.unravel_index(chosen, across))
-    return np.asarray(moved[index], np.float64)
+    index = [places[:, None] for places in np.unravel_index(chosen, across)]
+    index[axis] = np.arange(grid[axis])[None].repeat(len(chosen), axis=0)
+    return index
 
 
 class _Seam(NamedTuple):
@@ -187,9 +192,26 @@ def _size_vectors(sizes: CellSizes, grid: Sequence[int]) -> list[Array]:
     return vectors
 
 
-def moments_of(field: Array, sizes: CellSizes = ()) -> tuple[float, float, float]:
-    """Return the total size of a field's valid cells, and their weighted mean and mean square."""
-    along, *across = _size_vectors(sizes, field.shape)
+def weights_along_axes(
+    sizes: CellSizes, repeated: Sequence[int], grid: Sequence[int]
+) -> list[Array]:
+    """Return the factors of the stored cells' weights in an integral. A copy has none."""
+    copies = repeated or [0] * len(grid)
+    vectors = _size_vectors(sizes, np.subtract(grid, copies).tolist())
+    return [np.pad(vector, (0, count)) for vector, count in zip(vectors, copies, strict=True)]
+
+
+def sums_of(field: Array, vectors: Sequence[Array]) -> Array:
+    """Return the sums of the weights of a field's valid cells, of its values and of their squares.
+
+    The sums of the parts of a grid add up.
+
+    Args:
+        field: One channel.
+        vectors: See `weights_along_axes`.
+    """
+    along, *across = vectors
+    is_weighted = any((vector != 1).any() for vector in vectors)
     rows = max(1, BLOCK * len(field) // field.size)
     sums = np.zeros(3)
     for first in range(0, len(field), rows):
@@ -198,10 +220,10 @@ def moments_of(field: Array, sizes: CellSizes = ()) -> tuple[float, float, float
         valid = ~np.isnan(values)
         values[~valid] = 0
         weights = valid.astype(np.float64)
-        if any(sizes):
+        if is_weighted:
             weights *= functools.reduce(np.multiply.outer, [along[block], *across]).ravel()
         sums += [weights.sum(), *(np.einsum("i,i", weights, x) for x in (values, values**2))]
-    return sums[0], sums[1] / sums[0], sums[2] / sums[0]
+    return sums
 
 
 @np.errstate(all="ignore")
@@ -219,8 +241,15 @@ def relative_drift(earlier: Array, later: Array, sizes: CellSizes = ()) -> float
         values, change = values[valid], change[valid]
         sums += np.array([weights.sum(), *(weights @ x for x in (change, change**2, values**2))])
     drift, squared_change, squared_value = sums[1:] / sums[0]
+    return drift_ratio(drift, squared_change, squared_value, later.size)
+
+
+def drift_ratio(
+    drift: float, squared_change: float, squared_value: float, cells: int
+) -> float | None:
+    """Like `relative_drift`, given the change of the mean and two mean squares of so many cells."""
     size = math.sqrt(squared_change)
-    rounding = 4 * ROUNDING * math.sqrt(squared_value / later.size)
+    rounding = 4 * ROUNDING * math.sqrt(squared_value / cells)
     is_resolved = rounding < KEPT * size or abs(drift) > 100 * rounding
     return abs(drift) / size if size > 0 and is_resolved else None
 

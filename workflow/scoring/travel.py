@@ -28,11 +28,10 @@ FAR_PENALTY = 0.3  # of a correlation at half the grid, so that the nearest of e
 ROUNDING = 2.0**-20  # of a channel's values; a smaller change says nothing
 
 
-def examined_part(frame: Array) -> Array:
-    """Return a copy of the middle of some channels of a frame (channels, *grid)."""
-    side = SIDES.get(frame.ndim - 1, 1)
-    middle = (slice(max(0, n - side) // 2, (n + side) // 2) for n in frame.shape[1:])
-    return np.array(frame[(slice(MAX_CHANNELS), *middle)], np.float32)
+def examined_cells(grid: Sequence[int]) -> tuple[Array, ...]:
+    """Return the index of the middle of a grid."""
+    side = SIDES.get(len(grid), 1)
+    return np.ix_(*(np.arange(max(0, n - side) // 2, min(n, (n + side) // 2)) for n in grid))
 
 
 @np.errstate(all="ignore")
@@ -40,7 +39,7 @@ def cells_travelled(runs: Sequence[Sequence[Array]]) -> float | None:
     """Return the distance along the axis on which it is longest, or None if nothing changes.
 
     Args:
-        runs: Each has two or three consecutive frames of one simulation, from `examined_part`.
+        runs: Each has two or three consecutive frames of one simulation, in `examined_cells`.
     """
     pairs = _in_equal_units([_compared(frames) for frames in runs])
     if not pairs:

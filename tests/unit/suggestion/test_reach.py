@@ -5,7 +5,7 @@ import pytest
 
 from tests.unit.suggestion.test_domain import generate
 from workflow.commands.suggestion.reach import Travel
-from workflow.scoring.travel import cells_travelled, examined_part
+from workflow.scoring.travel import cells_travelled, examined_cells
 
 
 def waves(grid, size, symbol, outputs=8):
@@ -59,7 +59,7 @@ CASES = {
 @pytest.mark.parametrize("name", CASES)
 def test_the_distance_is_found(name):
     make, cells = CASES[name]
-    frames = [*map(examined_part, make())]
+    frames = [frame[:, *examined_cells(frame.shape[1:])].astype(np.float32) for frame in make()]
     found = cells_travelled([frames[first : first + 3] for first in range(6)])
     assert found == pytest.approx(cells, rel=0.15, abs=1)
 

@@ -7,7 +7,7 @@ import xarray
 import yaml
 
 from tests.support.sources.array_files import heat, netCDF4, read_all, write_cf, write_hdf5
-from workflow.commands.suggestion.config_text import render_block
+from workflow.commands.suggestion.config_text import Training, render_block
 from workflow.commands.suggestion.inventory import take_inventory
 from workflow.commands.suggestion.suggest import suggest_config
 from workflow.commands.suggestion.suggest_fields import storage_settings
@@ -152,7 +152,8 @@ def test_h5md_marks_absent_particles_with_its_fill_value(tmp_path, fill, chunks)
 )
 def test_the_reservoir_counts_all_frames_of_its_windows(frame_mib, pairing, reservoir):
     """4 GiB are 256 frames of 16 MiB. Ten recent windows of five frames share 14."""
-    line = render_block("storage", storage=storage_settings(frame_mib * 2**18, pairing))
+    training = Training(validation={}, batch_size=8)
+    line = render_block("storage", storage=storage_settings(frame_mib * 2**18, pairing, training))
     assert (yaml.safe_load(line) or {}).get("reservoir") == reservoir
     if frame_mib == 512:
         assert "24 frames, or 12.0 GiB" in line

@@ -45,6 +45,11 @@ def add_options(command: argparse.ArgumentParser) -> None:
         choices=("predict", "reconstruct", "encode", "draw"),
         help="what the ONNX graph computes (default: all but draw)",
     )
+    add(
+        "--part",
+        action="store_true",
+        help="for one rank's part of a domain: the caller keeps the conserved integrals",
+    )
     add("--quantize", choices=("int8", "int4"), help="store weights as calibrated integers")
     add("--tensor-train", type=int, metavar="RANK", help="factorise linear and recurrent layers")
     add("--skip-blocks", type=int, metavar="K", help="remove every K-th residual block")
@@ -96,6 +101,8 @@ def export_and_print(place: Path, out: Path, options: Mapping[str, Any]) -> None
         print(f"Checked against torch: {', '.join(inputs)} -> {', '.join(graph['outputs'])}")
     for line in describe_arrays(about):
         print(sanitise_text(line))
+    if "halo" in about:
+        print(f"A part of the domain needs a halo of {about['halo']} cells at each cut.")
     if report.table:
         print(format_table(report.table), *map(spelled, report.notes), sep="\n")
 

@@ -33,7 +33,7 @@ from workflow.data.abilities.model_abilities import (
     supports,
 )
 from workflow.data.abilities.network_traits import traits_of
-from workflow.data.abilities.patches import RIM, describe_patches, without_rim
+from workflow.data.abilities.patches import RIM, describe_patches, is_part, without_rim
 from workflow.data.arrays.stored import fetched
 from workflow.data.contract import DataContract
 from workflow.data.contract.extremes import by_channel
@@ -62,6 +62,8 @@ from workflow.training.validation.scoring import Normalisation
 
 METRICS, STAGES = "learners.evaluation.fields", "transforms.fields"  # loaded like plug-ins
 HORIZON = 30  # steps of a rollout on other data than the validation samples
+ONLY_THE_LOSS = "only the loss can compare the output with the target"
+ONLY_PARTS = "the run has kept only parts of its outputs. Pass data with --on"
 
 
 def predicts_fields(model: object, chain: Sequence[Transform]) -> bool:
@@ -83,6 +85,7 @@ class _Data:
     stride: int
     is_test: bool  # other data than the run's validation samples
     are_whole_outputs: bool = False  # in place of patches
+    lacks_whole_outputs: bool = False  # because the run has read only parts
     restarts: Sequence[Any] = ()
     apart: bool = False
     interpolate: bool = False
@@ -129,7 +132,9 @@ def evaluate_fields(
             "--coarse is for a model that predicts the next step of fields on a grid."
         )
     if has_no_vrmse or by_loss.is_needed(fetched(first.arrays)):
-        return _evaluate_losses(by_loss, steps, folder, screen)
+        return _evaluate_losses(by_loss, steps, folder, screen, ONLY_THE_LOSS)
+    if data.lacks_whole_outputs:
+        return _evaluate_losses(by_loss, steps, folder, screen, ONLY_PARTS)
     predict = SamplePredictor(surrogate, target, config.seed)
     nearest = None if data.has_time_window else _nearest(trained, surrogate, target)
     size = first.arrays[target].size
@@ -226,7 +231,8 @@ def _select_data(
         return data(steps=_steps_of(simulations, pipeline, contracts, reports), is_test=True)
     samples = _validation_samples(trained.validated)
     are_patches = RIM in samples[0].arrays
-    are_whole_outputs = are_patches and history > 0
+    lacks_whole_outputs = are_patches and history > 0 and is_part(samples[0].box)
+    are_whole_outputs = are_patches and history > 0 and not lacks_whole_outputs
     if are_whole_outputs:
         samples = _whole_outputs(trained.validated)
     augments = bool(config.replay.augment) and not are_patches
@@ -236,6 +242,7 @@ def _select_data(
         steps=iter(steps),
         is_test=False,
         are_whole_outputs=are_whole_outputs,
+        lacks_whole_outputs=lacks_whole_outputs,
         restarts=further_starts(steps),
         apart=spacing.apart,
         interpolate=spacing.unforced,
@@ -338,7 +345,7 @@ def _is_one_cell(step: PlacedStep, target: str) -> bool:
 
 
 def _evaluate_losses(
-    evaluation: Any, steps: Iterable[PlacedStep], folder: Path, screen: Progress
+    evaluation: Any, steps: Iterable[PlacedStep], folder: Path, screen: Progress, why: str
 ) -> dict[str, Any]:
     with screen:
         for count, step in enumerate((step for step in steps if step.scored), 1):
@@ -346,7 +353,7 @@ def _evaluate_losses(
             screen.turn(f"{count} samples evaluated".format)
     folder.mkdir(parents=True)
     screen.print(evaluation.write(folder))
-    screen.print("No VRMSE, rollout or plot: only the loss can compare the output with the target.")
+    screen.print(f"No VRMSE, rollout or plot: {why}.")
     screen.print(f"written: {folder / 'losses.json'}")
     return dict(json.loads((folder / "losses.json").read_text()))
 

@@ -47,6 +47,7 @@ class ExportOptions:
     skip_blocks: int | None = None
     modules: int | None = None
     calibration_steps: int | None = None
+    part: bool = False
     inline: bool = False
     trust: str | Sequence[str] = ()
     allow_changed_code: bool = False
@@ -127,18 +128,21 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
 
 def _export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     from learners.deploy import safetensors_file
+    from learners.deploy.for_parts import for_parts, with_halo
     from learners.deploy.safetensors_file import verify_contents
     from learners.inference.checkpoint_contents import contents
 
     checkpoint, arrays, about = contents(place)
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
-        if options.format != FORMATS[0] or options.compresses:
+        if options.format != FORMATS[0] or options.compresses or options.part:
             ragged.refuse_collating(model, "Export to ONNX, to TorchScript or with compression")
         about = safetensors_file.export(
             checkpoint, out, allow_changed_code=options.allow_changed_code
         )
         return ExportReport(about, {}, [])
     verify_contents(arrays, about, checkpoint, options.allow_changed_code)
+    about = with_halo(about, model)
+    about = for_parts(arrays, about) if options.part else about
     try:
         held_out = [sample.arrays for sample in held_out_samples(checkpoint)]
     except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation

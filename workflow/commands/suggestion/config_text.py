@@ -12,6 +12,7 @@ import jinja2
 
 from workflow.commands.suggestion.domain_settings import LONGER_STRIDE
 from workflow.commands.suggestion.pairing import EXPLAINED, NEXT_STEP
+from workflow.commands.suggestion.parts import Parts
 from workflow.driver.planning.recipe import AUTO, RELATIVE_NOISE, UNROLL
 from workflow.errors import sanitise_text
 from workflow.streams.layout_inference.text import flow
@@ -33,6 +34,7 @@ class Training:
     batches: int = BATCHES
     fitted_batches: int | None = None  # replaces them for a short sample
     patch: list[int] | None = None
+    parts: Parts | None = None
     balances_regimes: bool = True
     has_stall_budget: bool = True
     why_no_unroll: str = ""

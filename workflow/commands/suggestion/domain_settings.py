@@ -7,50 +7,40 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice, pairwise
-from typing import Any, NamedTuple
+from itertools import pairwise
+from typing import Any
 
 import numpy as np
 
-from transforms.fields import Channels
-from workflow import streams
 from workflow.commands.suggestion.cell_sizes import DECLARED, Weighting, weightings
-from workflow.commands.suggestion.inventory import Inventory, readable_iterations
-from workflow.commands.suggestion.network_size import network_size
+from workflow.commands.suggestion.examined_outputs import RUN_LENGTH, Output, Reading, examine
+from workflow.commands.suggestion.inventory import Inventory
+from workflow.commands.suggestion.network_size import (
+    SMOOTH_CELLS,
+    SMOOTH_CHANGE_CELLS,
+    network_size,
+)
 from workflow.commands.suggestion.pairing import usual_interval
 from workflow.commands.suggestion.reach import Travel
-from workflow.data import plugins
-from workflow.data.arrays.stored import channel_moments
-from workflow.data.types import Array, Dropped, Frame, Sample
-from workflow.data.windows.steps import INPUT, TARGET
-from workflow.data.windows.trajectories import place_of
-from workflow.ingest.local.offline import Selection
-from workflow.ingest.local.pipeline import Pipeline
-from workflow.scoring.cell_weights import MEASURE, CellWeights
+from workflow.data.types import Array
 from workflow.scoring.domain import (
     Finding,
     axis_name,
     find_periodicity,
     find_repeats,
     judge_drifts,
-    lines_along,
     reaches_edges,
-    relative_drift,
-    without_repeats,
 )
 from workflow.scoring.roughness import typical_wavelength
-from workflow.scoring.travel import cells_travelled, examined_part
+from workflow.scoring.travel import cells_travelled
 
 NETWORK = "learners.gated_net:GatedNet"
 LONGER_STRIDE = 4  # that a config suggests
-RUN_LENGTH = 3  # consecutive outputs
 FEWEST_RUNS, RUNS = 2, 16  # that are read, spread over the source
 MAX_VALUES = 2**25  # in more than the fewest
 MAX_LISTED = 12  # channels whose evidence is written
-ZERO_MEAN = 1e-3  # of a channel's standard deviation
 
 
 @dataclass(frozen=True)
@@ -64,12 +54,13 @@ class DomainSettings:
     warnings: Sequence[str] = ()
     repeated: Sequence[int] = ()
     weighting: Weighting = field(default_factory=Weighting)
-    wavelength: float = 0.0  # in cells; see `typical_wavelength`
+    is_smooth: bool = False
+    axes: Sequence[str] = ()  # see `Box.axes`
 
     def network(self, **sizes: int) -> dict[str, Any]:
         """Return the network for fields, with these numbers of channels and frames."""
         network = {"use": NETWORK, **sizes, "dimensions": len(self.travel.grid)}
-        size = network_size(self.travel, sizes["channels"], self.wavelength)
+        size = network_size(self.travel, sizes["channels"], self.is_smooth)
         network |= size._asdict() if size.fold > 1 else {"reach": size.reach}
         if any(self.periodic):
             network["periodic"] = True if all(self.periodic) else [*self.periodic]
@@ -81,7 +72,7 @@ class DomainSettings:
         if self.travel.stride > 1 or longer.cells is None or longer.cells > longer.followed_cells():
             return None
         own, other = (
-            network_size(travel, channels, self.wavelength).cost(channels, len(travel.grid))
+            network_size(travel, channels, self.is_smooth).cost(channels, len(travel.grid))
             for travel in (self.travel, longer)
         )
         return other / own / LONGER_STRIDE
@@ -89,35 +80,6 @@ class DomainSettings:
     def cell_sizes(self) -> list[list[float] | None]:
         """Return the sizes of the cells along each axis, or None where they are equal."""
         return [None if listed is None else [*listed] for listed in self.weighting.sizes]
-
-
-class _Output(NamedTuple):
-    """What is kept of one, so that a large grid is in memory only twice.
-
-    Attributes:
-        lines: Some of them along each axis.
-        middle: A part of the grid.
-        follows: Whether it is the next output of the one that was read before it.
-        drifts: By weighting and channel, since the previous output that was read, if that is of its
-            member.
-        sizes: The areas or volumes of the cells, if the data declares any and this is the first.
-    """
-
-    labels: Sequence[str]
-    axes: Sequence[str]
-    lines: Sequence[Array]
-    middle: Array
-    follows: bool
-    drifts: Sequence[Sequence[float | None]] | None
-    has_zero_mean: Sequence[bool]
-    sizes: Array | None = None
-
-
-class _Reading(NamedTuple):
-    """How outputs are examined: without their `repeated` cells, under each of some weightings."""
-
-    repeated: Sequence[int] = ()
-    weightings: Sequence[Weighting] = (Weighting(),)
 
 
 def domain_settings(
@@ -134,7 +96,7 @@ def domain_settings(
 
     Args:
         source: The sample of the simulation.
-        stages: The transforms that put its fields on one grid.
+        stages: The transforms that put the fields of its whole domain on one grid.
         records: The predicted fields.
         shape: Theirs, (channels, *grid).
         steady: Whether the outputs are independent results, so that nothing is conserved.
@@ -142,8 +104,8 @@ def domain_settings(
         stride: The outputs that one model step advances.
     """
     runs = max(FEWEST_RUNS, min(RUNS, MAX_VALUES // (RUN_LENGTH * math.prod(shape))))
-    read = partial(_read, source, stages, records, given, runs)
-    outputs = [*read(_Reading())]
+    read = partial(examine, source, stages, records, given, runs)
+    outputs = [*read(Reading())]
     travel = Travel(shape[1:], math.inf if steady else cells_travelled(_runs_of(outputs))).over(
         stride
     )
@@ -161,26 +123,26 @@ def domain_settings(
     if steady:
         return DomainSettings(travel, periodic, (), evidence, repeated=repeated)
 
-    weighting, findings = _judge_channels(outputs, _Reading(repeated), periodic, read)
+    weighting, findings = _judge_channels(outputs, Reading(repeated), periodic, read)
     for channel, (label, finding) in enumerate(zip(outputs[0].labels, findings, strict=False)):
         if channel < MAX_LISTED or finding.holds:
             evidence.append(_sentence(f"channel {channel} ({label})", "conserved", finding))
     conserved = [channel for channel, finding in enumerate(findings) if finding.holds]
     warnings = travel.warnings(*usual_interval(source, records))
-    wavelength = min(_wavelengths(outputs))
+    is_smooth, axes = all(_are_smooth(outputs)), outputs[0].axes
     return DomainSettings(
-        travel, periodic, conserved, evidence, warnings, repeated, weighting, wavelength
+        travel, periodic, conserved, evidence, warnings, repeated, weighting, is_smooth, axes
     )
 
 
-def _wavelengths(outputs: Sequence[_Output]) -> Iterator[float]:
-    """Yield that of each output along each axis, and that of its change."""
+def _are_smooth(outputs: Sequence[Output]) -> Iterator[bool]:
+    """Judge each output and its change along each axis."""
     for earlier, output in pairwise([outputs[0], *outputs]):
         for before, lines in zip(earlier.lines, output.lines, strict=True):
             magnitude = np.abs(lines).max(axis=(1, 2), where=np.isfinite(lines), initial=0)
-            yield typical_wavelength(lines, magnitude)
+            yield typical_wavelength(lines, magnitude) >= SMOOTH_CELLS
             if output.follows:
-                yield typical_wavelength(lines - before, magnitude)
+                yield typical_wavelength(lines - before, magnitude) >= SMOOTH_CHANGE_CELLS
 
 
 def _judge_axis(lines: Sequence[Array]) -> tuple[Finding, int]:
@@ -192,14 +154,14 @@ def _judge_axis(lines: Sequence[Array]) -> tuple[Finding, int]:
 
 
 def _judge_channels(
-    outputs: Sequence[_Output],
-    reading: _Reading,
+    outputs: Sequence[Output],
+    reading: Reading,
     periodic: Sequence[bool],
-    read: Callable[[_Reading], Iterable[_Output]],
+    read: Callable[[Reading], Iterable[Output]],
 ) -> tuple[Weighting, list[Finding]]:
     """Return the first weighting of the cells that conserves most channels, and its findings."""
 
-    def judge(examined: Sequence[_Output], place: int) -> list[Finding]:
+    def judge(examined: Sequence[Output], place: int) -> list[Finding]:
         changes = [(a, b) for a, b in pairwise(examined) if b.drifts is not None]
         channels = range(len(examined[0].has_zero_mean))
         return [_judge_channel(changes, place, channel, periodic) for channel in channels]
@@ -220,7 +182,7 @@ def _judge_channels(
     return weighting, findings
 
 
-def _runs_of(outputs: Sequence[_Output]) -> list[list[Array]]:
+def _runs_of(outputs: Sequence[Output]) -> list[list[Array]]:
     """Return three consecutive outputs at a time, or two if there are never three."""
     runs: list[list[Array]] = []
     for output in outputs:
@@ -233,7 +195,7 @@ def _runs_of(outputs: Sequence[_Output]) -> list[list[Array]]:
 
 
 def _judge_channel(
-    changes: Sequence[tuple[_Output, _Output]],
+    changes: Sequence[tuple[Output, Output]],
     weighting: int,
     channel: int,
     periodic: Sequence[bool],
@@ -256,75 +218,8 @@ def _judge_channel(
     return finding
 
 
-def _has_zero_mean(values: Array) -> list[bool]:
-    means, squares = channel_moments(values)
-    return [*map(bool, np.abs(means) <= ZERO_MEAN * np.sqrt(squares / values[0].size))]
-
-
 def _sentence(subject: str, quality: str, finding: Finding) -> str:
     if finding.holds is None:
         return f"Check: the sample cannot tell whether {subject} is {quality}: {finding.evidence}."
     verb = "is" if finding.holds else "is not"
     return f"{subject[0].upper()}{subject[1:]} {verb} {quality}: {finding.evidence}."
-
-
-def _read(
-    source: Inventory,
-    stages: Sequence[Mapping[str, Any]],
-    records: Sequence[str],
-    given: Sequence[str],
-    runs: int,
-    reading: _Reading,
-) -> Iterator[_Output]:
-    """Yield so many runs of consecutive outputs, as far as they have the shape of the first."""
-    usable = [i for i, (_, offered) in enumerate(source.stamps) if {*records} <= {*offered}]
-    starts = np.linspace(0, max(0, len(usable) - RUN_LENGTH), runs).astype(int)
-    chosen = {place for start in starts for place in usable[start : start + RUN_LENGTH]}
-    successors = {later for earlier, later in pairwise(usable) if earlier in chosen}
-    chain = [plugins.build(dict(stage), "init") for stage in stages]
-    chain.append(Channels(records=tuple(records)))
-    measures = [name for name in given if MEASURE.fullmatch(name)][:1]
-    if measures and all(measures[0] in offered for _, offered in source.stamps):
-        chain.append(Channels(records=tuple(measures), name=INPUT))
-    selection = Selection(chain, chain[0].defaults(chain).get("source.tiles"))
-    pipeline = Pipeline(chain, seed=0)
-    layout = source.inferred.layout if source.inferred else None
-    name = source.path.name
-    reader = streams.open_reader(source.engine, source.path, name=name, follow=False, layout=layout)
-    previous: Sample | None = None
-    with closing(reader):
-        iterations = islice(readable_iterations(reader, []), max(chosen, default=-1) + 1)
-        for place, iteration in enumerate(iterations):
-            if place not in chosen:
-                iteration.release()
-                continue
-            for sample in _samples(pipeline, selection.copy(iteration).frames_with_data()):
-                if previous is None or previous.arrays[TARGET].shape == sample.arrays[TARGET].shape:
-                    labels = [channel.label for channel in pipeline.contract.channels(records)]
-                    output = _describe(sample, previous, labels, reading, place in successors)
-                    if previous is None:
-                        weights = CellWeights.declared(pipeline.contract, chain, TARGET)
-                        cells = weights.of(sample.box, sample.arrays, TARGET)
-                        output = output._replace(sizes=cells.weights)
-                    yield output
-                    previous = sample
-
-
-def _samples(pipeline: Pipeline, frames: Iterable[Frame | Dropped]) -> list[Sample]:
-    return [made for made in map(pipeline.sample, frames) if isinstance(made, Sample)]
-
-
-def _describe(
-    sample: Sample, previous: Sample | None, labels: Sequence[str], reading: _Reading, is_next: bool
-) -> _Output:
-    values = without_repeats(sample.arrays[TARGET], reading.repeated)
-    drifts = None
-    if previous is not None and place_of(previous)[0] == place_of(sample)[0]:
-        pairs = [
-            *zip(without_repeats(previous.arrays[TARGET], reading.repeated), values, strict=True)
-        ]
-        drifts = [[relative_drift(a, b, one.sizes) for a, b in pairs] for one in reading.weightings]
-    lines = [lines_along(values, axis) for axis in range(values.ndim - 1)]
-    follows = is_next and drifts is not None
-    middle = examined_part(values)
-    return _Output(labels, sample.box.axes, lines, middle, follows, drifts, _has_zero_mean(values))

@@ -28,6 +28,7 @@ from workflow.streams.files.foreign import RECIPE
 
 MAX_EDGES = 2**20  # in all steps of a batch; a gradient needs about 2 kB for each
 SEEDS = 1024
+CROP = "transforms.fields:Crop"  # which gives staggered fields one grid
 # Settings for a mesh that needs seeds.
 LARGE_VALIDATION = {"windows": 2, "max_samples": 2, "evaluate_every": 200}
 LARGE_RESERVOIR = 64
@@ -105,11 +106,11 @@ def suggest_declared_config(
     if mesh is None:
         shapes = {seen.shapes[name][0] for name in (*predicted, *given)}
         grid = [min(cells) for cells in zip(*shapes, strict=True)]
-        first = _on_grid(grid, staggered=len(shapes) > 1)
-        chain = first + chain
+        crop = [{"use": CROP, "region": [[0, cells] for cells in grid]}] if len(shapes) > 1 else []
+        chain = crop + chain
         shape = (seen.channels(predicted), *grid)
         domain = domain_settings(
-            source, first, predicted, shape=shape, steady=steady, given=given, stride=stride
+            source, crop, predicted, shape=shape, steady=steady, given=given, stride=stride
         )
         network = domain.network(**sizes)
     else:
@@ -117,7 +118,10 @@ def suggest_declared_config(
         chain[0] |= {"prescribed": prescribed} if prescribed else {}
         chain[0] |= {"seeds": SEEDS} if has_seeds else {}
         network = _graph_network(source, mesh, sizes)
-    training = training_settings(domain.travel, batch_size)
+    takes_parts = mesh is None and not steady and chain[0]["use"] != CROP
+    training = training_settings(domain.travel, batch_size, domain.axes if takes_parts else None)
+    if mesh is None and not training.parts:
+        chain.insert(0, ASSEMBLE)
     training.is_batch_lowered = batch_size < BATCH_SIZE
     training.validation |= LARGE_VALIDATION if has_seeds else {}
     if not steady:
@@ -129,7 +133,7 @@ def suggest_declared_config(
         source=section,
         chain=chain,
         training=training,
-        storage=storage_settings(values, pairing, most, in_patches=is_large(grid)),
+        storage=storage_settings(values, pairing, training, most),
         network=network,
         domain=domain,
         on_grid=mesh is None,
@@ -182,20 +186,22 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
     if mesh is None:
         grid = seen.shapes[fields[0]][0]
         shape = (seen.channels(fields), *grid)
-        domain = domain_settings(source, [ASSEMBLE], fields, shape=shape, steady=True)
+        domain = domain_settings(source, [], fields, shape=shape, steady=True)
         network = domain.network(**sizes)
     else:
         graph: Stage = {"use": "transforms.graph:Graph", "points": mesh}
         chain.insert(0, graph | ({"seeds": SEEDS} if has_seeds else {}))
         network = _graph_network(source, mesh, sizes)
-    training = training_settings(Travel(), 2)
+    training = training_settings(Travel(), 2, None)
     training.validation |= LARGE_VALIDATION if has_seeds else {}
     values = _frame_values(source, inputs + fields, names)
     text = render(
         source=section,
         chain=chain,
         training=training,
-        storage=storage_settings(values, {"history": 0}, LARGE_RESERVOIR if has_seeds else None),
+        storage=storage_settings(
+            values, {"history": 0}, training, LARGE_RESERVOIR if has_seeds else None
+        ),
         network=network,
         domain=domain,
         on_grid=mesh is None,
@@ -203,11 +209,3 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
         steps_after_end=5 * STEPS,
     )
     return Proposal(text, dict.fromkeys(results, "a result, but the model predicts the fields"))
-
-
-def _on_grid(grid: list[int], *, staggered: bool) -> list[Stage]:
-    """Return the stages that give all fields one grid."""
-    chain: list[Stage] = [ASSEMBLE]
-    if staggered:
-        chain.append({"use": "transforms.fields:Crop", "region": [[0, cells] for cells in grid]})
-    return chain

@@ -28,6 +28,7 @@ from workflow.commands.suggestion.pairing import (
     takes_interval,
     validation_period,
 )
+from workflow.commands.suggestion.parts import choose_parts
 from workflow.commands.suggestion.reach import Travel, is_large
 from workflow.config.schema import LEAST_RECENT, ReplayConfig, ValidationConfig
 from workflow.data.tiles import make_tiles
@@ -42,6 +43,7 @@ STEPS = 200  # training steps that even a short series should get
 NOISY_STEPS = 400  # the same with input noise, which slows the learning
 COVERINGS = 3  # how often the patches of an output cover it, which misses 5 % of its cells
 REPLAY_BYTES = 2**32  # that the frames of a replay shard may take
+PART_REPLAY_BYTES = 3 * 2**29  # if they are tiles, which are more varied than whole outputs
 MIN_RESERVOIR = 2
 PATCH_BATCHES = {1: 8, 2: 4, 3: 2}  # by the number of axes
 PATCH_STEPS = {1: 2500, 2: 2500, 3: 1500}  # after the end of the stream
@@ -77,13 +79,13 @@ def suggest_field_config(source: Inventory, section: str, stride: int = 1) -> Pr
     pairing = pairing_settings(source, records, unroll=True, stride=stride)
     options = {key: value for key, value in {"given": [*static], **pairing}.items() if value}
     shape = (count, *grid)
-    stages = [ASSEMBLE] if source.axes else []  # a histogram has no boxes to assemble
-    domain = domain_settings(source, stages, records, shape=shape, given=[*static], stride=stride)
+    domain = domain_settings(source, [], records, shape=shape, given=[*static], stride=stride)
     parameters = source.varying_parameters + [INTERVAL] * takes_interval(pairing)
+    training = training_settings(domain.travel, BATCH_SIZE, domain.axes if source.axes else None)
+    stages = [ASSEMBLE] if source.axes and not training.parts else []  # a histogram has no boxes
     chain: list[dict[str, Any]] = [*stages, {"use": NEXT_STEP, "records": records, **options}]
     if parameters:
         chain.append(parameters_stage(parameters))
-    training = training_settings(domain.travel, BATCH_SIZE)
     training.has_stall_budget = not source.section  # those simulations run only for the training
     fit_to_windows(training, source, records, pairing)
     frame_values = math.prod(grid) * (count + len(parameters))
@@ -93,7 +95,7 @@ def suggest_field_config(source: Inventory, section: str, stride: int = 1) -> Pr
         meshes=sorted(source.meshes),
         chain=chain,
         training=training,
-        storage=storage_settings(frame_values, pairing, in_patches=is_large(grid)),
+        storage=storage_settings(frame_values, pairing, training),
         network=domain.network(channels=count, **{"extra_channels": extra} if extra else {}),
         domain=domain,
         on_grid=True,
@@ -119,8 +121,12 @@ def parameters_stage(names: list[str]) -> dict[str, Any]:
     return {"use": "transforms.fields:Parameters", "names": names, "append_to": "input"}
 
 
-def training_settings(travel: Travel, batch_size: int) -> Training:
-    """Return the settings for fields. A large grid is trained on in patches that cover it."""
+def training_settings(travel: Travel, batch_size: int, axes: Sequence[str] | None) -> Training:
+    """Return the settings for fields. A large grid is trained on in patches that cover it.
+
+    Args:
+        axes: The `Box.axes`, or None if the chain needs the whole domain as one box.
+    """
     training = Training(validation={"windows": ValidationConfig().windows}, batch_size=batch_size)
     grid = travel.grid
     if is_large(grid):
@@ -129,6 +135,9 @@ def training_settings(travel: Travel, batch_size: int) -> Training:
         patches = COVERINGS * math.prod(grid) / math.prod(training.patch)
         covering = math.ceil(patches / training.batch_size)
         training.batches = min(max(BATCHES, covering), MOST_BATCHES)
+    if training.patch and axes is not None:
+        training.parts = choose_parts(grid, training.patch, axes)
+        training.batches = math.ceil(training.batches / training.parts.count)
     return training
 
 
@@ -166,24 +175,26 @@ def fit_to_windows(
 def storage_settings(
     frame_values: int,
     pairing: Mapping[str, Any],
+    training: Training,
     most: int | None = None,
-    *,
-    in_patches: bool = False,
 ) -> Storage:
     """Return the settings that bound the memory and the disk.
 
     The time windows of the recent buffer overlap, but those of a long stream's reservoir do not.
     """
     default = ReplayConfig().reservoir
-    frame_bytes = 4 * max(1, frame_values)
+    tiles = math.prod(training.parts.tiles.values()) if training.parts else 1
+    read = training.parts.count if training.parts else 1
+    frame_bytes = 4 * max(1, frame_values // tiles)
     per_sample = pairing.get("history", 1) + pairing.get("unroll", 1)
     span = (per_sample - 1) * pairing.get("stride", 1)
-    recent = (RECENT_OUTPUTS if in_patches else LEAST_RECENT) + span
-    fitting = (REPLAY_BYTES // frame_bytes - recent) // per_sample
+    recent = read * ((RECENT_OUTPUTS if training.patch else LEAST_RECENT) + span)
+    room = REPLAY_BYTES if tiles == 1 else PART_REPLAY_BYTES
+    fitting = (room // frame_bytes - recent) // per_sample
     samples = min(most or default, max(MIN_RESERVOIR, fitting))
     frames = recent + samples * per_sample
     return Storage(
-        recent=RECENT_OUTPUTS if in_patches else None,
+        recent=read * RECENT_OUTPUTS if training.patch else None,
         reservoir=samples if samples != default else None,
         checkpoint_budget=CHECKPOINT_BUDGET if frame_bytes >= LARGE_BYTES else None,
         frames=frames,

@@ -22,6 +22,7 @@ from workflow.ingest.sample_count import Counts, SampleCounter, without_window_w
 from workflow.streams.layouts.numbering import Stamp
 
 FEW = 8  # outputs whose values are tried, if they give a sample
+TILES = 4  # of each
 
 
 def count_windows(
@@ -86,7 +87,8 @@ def _try_values(source: Inventory, config: Config) -> Counts:
     if config.replay.augment:  # the window of a large grid would take the memory of ten outputs
         chain = [stage.one_step() if supports(stage, Unrolls) else stage for stage in chain]
     tiles = with_chain_defaults(config, chain).source.tiles
-    selection = Selection(chain, tiles, draw=chains.draw_ranges(chain, seed=config.seed))
+    draw = chains.draw_ranges(chain, seed=config.seed)
+    selection = Selection(chain, tiles, max_boxes=TILES if tiles else None, draw=draw)
     iterations = read_iterations(
         [source.path],
         selection,

@@ -205,7 +205,8 @@ def _obstacle(plan: Plan) -> str:
 def _iterations(plan: Plan) -> Generator[Sequence[Frame | Dropped]]:
     """Return the frames of each iteration, as a run's transforms would receive them."""
     draw = chains.draw_ranges(plan.chain, seed=plan.config.seed)
-    selection = Selection(plan.chain, plan.config.source.tiles, max_boxes=MAX_BOXES, draw=draw)
+    boxes = min(MAX_BOXES, plan.boxes_read or MAX_BOXES) if plan.cuts_domain else MAX_BOXES
+    selection = Selection(plan.chain, plan.config.source.tiles, max_boxes=boxes, draw=draw)
     if plan.producer is None:
         return _recorded(plan, selection)
     return _produced(plan, plan.producer, selection)

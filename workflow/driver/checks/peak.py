@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol, runtime_checkable
 
-from workflow.config.loader import Config
+from transforms.fields import Assemble
 from workflow.data.arrays import stored
 from workflow.driver.checks.dry_run import Sizes
 from workflow.driver.factory import stores_frames
@@ -21,6 +21,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.packing import repeated_arrays, sample_bytes
+from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.scheduling.ordered import FEWEST_FRAMES, may_divide
 from workflow.runtime import memory
 from workflow.runtime.memory import MIB
@@ -28,6 +29,8 @@ from workflow.streams.backpressure import IN_AN_ARCHIVE, queue_limit
 from workflow.training.validation import whole_outputs
 
 GIB = 2**30
+FEWER_BOXES = "read less of each output, with source.tiles and transforms.boxes_per_actor"
+WITHOUT_ASSEMBLE = f"replace Assemble by a Patch in replay.augment, and then {FEWER_BOXES}"
 READER_ITERATIONS = 2  # one being read, one in transit
 WRITER_ITERATIONS = 2  # in a writer process: QueueLimit 1, plus the one that is being written
 
@@ -100,7 +103,7 @@ def estimate(
         size = iteration_bytes(plan)
     return [
         *_writer_rows(plan, size),
-        *_reader_rows(plan.config, size),
+        *_reader_rows(plan, size),
         *_sample_rows(plan, sample, patch),
     ]
 
@@ -151,15 +154,20 @@ def _writer_rows(plan: Plan, size: int | None) -> list[EstimateRow]:
     return rows
 
 
-def _reader_rows(config: Config, size: int | None) -> list[EstimateRow]:
+def _reader_rows(plan: Plan, size: int | None) -> list[EstimateRow]:
+    config = plan.config
     secondary = config.source.secondary_streams
     buffered = max((stream.window + 1 for stream in secondary.values()), default=0)
     held = READER_ITERATIONS + buffered
     what = f"at most {held} outputs, if it is assigned every box"
+    own = size
+    if size and plan.boxes and (boxes := _most_boxes(plan)) < plan.boxes:
+        what = f"at most {boxes} of the {plan.boxes} boxes of {held} outputs"
+        own = size * boxes // plan.boxes
     if buffered:
         what += f" ({buffered} buffered for the stream join: window + 1)"
     count = config.transforms.count
-    rows = [EstimateRow(where="transform", count=count, what=what, size=_times(held, size))]
+    rows = [EstimateRow(where="transform", count=count, what=what, size=_times(held, own))]
     if config.source.record:
         what = f"at most {READER_ITERATIONS} outputs; its archive has all of them, compressed"
         rows.append(EstimateRow(where="recorder", what=what, size=_times(READER_ITERATIONS, size)))
@@ -168,6 +176,12 @@ def _reader_rows(config: Config, size: int | None) -> list[EstimateRow]:
         what = f"at most {held} of its outputs (window + {READER_ITERATIONS})"
         rows.append(EstimateRow(where=f"secondary stream {name}", what=what, size=None))
     return rows
+
+
+def _most_boxes(plan: Plan) -> int:
+    """Return the most that are read of one output."""
+    choice = BoxChoice.of(plan.config, plan.chain)
+    return (plan.boxes if choice and choice.reads_first else plan.boxes_read) or 1
 
 
 def _sample_rows(plan: Plan, measured: int | None, patch: int) -> list[EstimateRow]:
@@ -210,7 +224,7 @@ def _sample_rows(plan: Plan, measured: int | None, patch: int) -> list[EstimateR
         EstimateRow(
             where="samples in flight",
             what=f"of {prefetched} outputs (transforms.prefetch)",
-            size=_times(prefetched * new_bytes, plan.boxes),
+            size=_times(prefetched * new_bytes, plan.boxes_read),
         ),
     ]
 
@@ -248,6 +262,7 @@ class Peak:
         store: The size of the object store.
         batch: The frames of one step, which cannot be on disk while they are gathered.
         node: The memory of this machine.
+        remedy: How the run would read less of each output.
     """
 
     parts: dict[str, int]
@@ -255,6 +270,7 @@ class Peak:
     store: int
     batch: int
     node: int
+    remedy: str = FEWER_BOXES
 
     @property
     def total(self) -> int:
@@ -283,9 +299,8 @@ class Peak:
         if not self.fits:
             raise ConfigError(
                 f"The run does not fit into memory; {self}. Lower replay.batch_size, "
-                "replay.reservoir, learners.count or replay.memory_mb, or divide the boxes with "
-                "source.tiles. For a run on other machines, set cluster.address or use "
-                "`billow submit`."
+                f"replay.reservoir, learners.count or replay.memory_mb, or {self.remedy}. For a "
+                "run on other machines, set cluster.address or use `billow submit`."
             )
 
 
@@ -294,7 +309,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
     if sizes.arrays is None:
         return None
     config = plan.config
-    boxes = plan.boxes or 1
+    boxes = plan.boxes_read or 1
     sample = sum(sizes.arrays.values())  # bytes
     batch = config.replay.batch_size * (sizes.sampled_bytes or sample)  # bytes of a micro-batch
     by_reference = _is_by_reference(plan, sample)
@@ -323,7 +338,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
         model += sizes.state_bytes + MOMENTA * sizes.gradient_bytes
     parts = {
         "processes": _process_bytes(plan, by_reference=by_reference),
-        "readers": read_per_iteration + new_per_iteration,
+        "readers": (read_per_iteration + new_per_iteration) * _most_boxes(plan) / boxes,
         "model": config.learners.count * model + 2 * sizes.state_bytes,
         "batches": config.learners.count * BATCHES * batch,
         "validation": patch_bytes,
@@ -358,6 +373,7 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
         store=store_mb * MIB,
         batch=config.parts * batch if by_reference else 0,
         node=memory.node_bytes(),
+        remedy=WITHOUT_ASSEMBLE if any(type(s) is Assemble for s in plan.chain) else FEWER_BOXES,
     )
 
 

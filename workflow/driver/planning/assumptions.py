@@ -11,6 +11,7 @@ from workflow.data.protocols import Transform
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.assumptions import Assumptions
+from workflow.ingest.local.trained_chain import learns_whole_domain
 
 
 def assumptions_of(config: Config, model: object, chain: Sequence[Transform]) -> Assumptions:
@@ -37,4 +38,5 @@ def assumptions_of(config: Config, model: object, chain: Sequence[Transform]) ->
         repeated=attributes.repeated or (),
         cell_sizes=attributes.cell_sizes,
         static=static,
+        of_domain=learns_whole_domain(chain, config.replay.augment),
     )

@@ -51,6 +51,8 @@ def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
             section, field = key.split(".")
             if section != "validation" or holds_out_frames:
                 config = _with_default(config, section, field, value)
+    if config.source.tile_count == 1 and not chains.history_length(chain):  # the readers take turns
+        config = _with_default(config, "transforms", "assignment", "RoundRobin")
     windows = chains.time_windows(chain)
     if windows is not None and holds_out_frames:
         _check_validation_period(windows, config.validation.every)

@@ -28,6 +28,7 @@ from workflow.data.windows.division import Outline
 from workflow.errors import BillowError, DataError, StreamError
 from workflow.ingest import chain as chains
 from workflow.ingest import partition, sketches
+from workflow.ingest.activity import sum_planes
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.assumptions import Assumptions
@@ -158,6 +159,8 @@ class TransformActor:
         arrival = self._held(request.iteration)
         result = TransformResult(iteration=request.iteration)
         records = chains.records_to_read(self._chain, arrival.offers())
+        if request.planes:
+            result.plane_sums, result.read_bytes = sum_planes(arrival, request.planes, records)
         copied = self._read(arrival, request.boxes, records, result)
         with scans.once_for(copied.arrays() if self._borrows else ()):
             values = self._make_samples(copied, request, result)
@@ -286,7 +289,7 @@ class TransformActor:
         # The reader also counts the positions that it scanned to assign particles to boxes.
         counted = int(self._bytes_read() - bytes_before)
         result.read_s = time.monotonic() - began
-        result.read_bytes = max(counted, transferred_bytes([*frames, *surveyed, *weights]))
+        result.read_bytes += max(counted, transferred_bytes([*frames, *surveyed, *weights]))
         if self._survey is not None:
             result.events = self._survey.events()
         return CopiedBoxes(list(frames), dropped, lost)

@@ -20,6 +20,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from workflow import streams
 from workflow.data.arrays.ranges import Draw
 from workflow.data.protocols import Arrival, Transform
@@ -81,7 +83,7 @@ class Selection:
     Attributes:
         chain: The transforms, which determine the boxes and records.
         tiles: Replace the writer's boxes.
-        max_boxes: Read only the first so many boxes.
+        max_boxes: Read only so many boxes, which are spread over the domain.
         draw: Chooses the particles to read; by default all.
     """
 
@@ -98,7 +100,10 @@ class Selection:
             intervals.note(arrival)
             arrival = tiled(arrival, self.tiles)
             boxes = [box for box in arrival.boxes if chains.selects_box(self.chain, box)]
-            boxes = boxes[: self.max_boxes]
+            if self.max_boxes and len(boxes) > self.max_boxes:
+                boxes = [
+                    boxes[i] for i in np.linspace(0, len(boxes) - 1, self.max_boxes, dtype=int)
+                ]
             records = chains.offered_records(self.chain, arrival.offers())
             frames = intervals.stamp(arrival.read(boxes, records, self.draw))
         finally:

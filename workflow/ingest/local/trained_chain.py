@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import logging
 import random
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
-from transforms.fields import Parameters
+from transforms.fields import Crop, Parameters, Patch
 from workflow.data.abilities import transform_abilities as abilities
 from workflow.data.abilities.model_abilities import given_fields
 from workflow.data.abilities.transform_abilities import (
+    SelectsBoxes,
     Unrolls,
     WrapsFunction,
     parameter_names,
@@ -46,6 +47,18 @@ def for_trained_model(chain: Sequence[Transform]) -> tuple[Transform, ...]:
         elif not augments:
             stages.append(stage)
     return chains.with_field_check(stages)
+
+
+def learns_whole_domain(chain: Sequence[Transform], augment: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether a model is one of the whole domain, whichever boxes its patches came from.
+
+    Args:
+        chain: The transforms of its run.
+        augment: The value of `replay.augment`.
+    """
+    patches = sum(str(spec.get("use")).endswith("fields:Patch") for spec in augment)
+    is_of_box = any(isinstance(s, Crop | Patch) or supports(s, SelectsBoxes) for s in chain)
+    return patches == 1 and not is_of_box and not chains.has_mesh(chain)
 
 
 def may_augment(chain: Sequence[Transform]) -> bool:

@@ -19,6 +19,7 @@ from workflow.data.abilities.transform_abilities import parameter_names
 from workflow.data.contract import DataContract
 from workflow.data.contract.description import Interval
 from workflow.data.protocols import Transform
+from workflow.data.tiles import WHOLE
 from workflow.data.types import Frame, Sample
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
@@ -38,6 +39,7 @@ from workflow.ingest.local.offline import (
     read_iterations,
 )
 from workflow.ingest.local.pipeline import Pipeline
+from workflow.ingest.local.trained_chain import learns_whole_domain
 from workflow.streams.files.names import is_glob
 from workflow.streams.files.series import detect_engine, resolve_source, series_exists
 from workflow.streams.layouts.formats import is_openpmd
@@ -93,7 +95,8 @@ def read_simulations(
     """
     declared, contract = trained.source.layout, contract or DataContract()
     declared = declared and declared.expecting(contract)
-    selection = Selection(chain, trained.source.tiles)
+    is_whole = learns_whole_domain(chain, trained.replay.augment)
+    selection = Selection(chain, WHOLE if is_whole else trained.source.tiles)
     names = (f"{name}-{number}" for number in itertools.count())
     live = wait_s is not None
     ensemble = trained.source.ensemble

@@ -400,6 +400,8 @@ class IngestCoordinator:
                     return
                 if not readers.can_assign(reader, self.readers.values()):
                     continue
+                if self.in_flight.awaits_activity():
+                    continue
                 eligible = readers.eligible_readers(reader.position, self.readers.values())
                 leases = readers.pending_leases(self.readers.values())
                 if any(lease.hosts != eligible for lease in leases):

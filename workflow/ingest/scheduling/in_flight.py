@@ -29,10 +29,11 @@ from workflow.data.protocols import Assignment
 from workflow.data.types import Array, Box, Dropped, Key
 from workflow.errors import ConfigError
 from workflow.ingest import assignments, partition, sketches
+from workflow.ingest.activity import Activity, planes_of
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.transform_actor import BY_CHOICE
 from workflow.ingest.assumption_check import AssumptionCheck
-from workflow.ingest.box_choice import BoxChoice
+from workflow.ingest.box_choice import MEASURED, BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.descriptors import SketchHistory
 from workflow.ingest.holding_out import HeldOutSelector
@@ -152,6 +153,7 @@ class InFlight:
                 per_reader=transforms.boxes_per_actor, readers=transforms.count, seed=0
             )
         self._choice = choice
+        self._activity = Activity()
         self._prefetch = transforms.prefetch
         servers = partition.ShardGroups.of(shards)
         self.groups = servers if ordered is None else ordered.holders
@@ -268,6 +270,13 @@ class InFlight:
         in_progress = sum(iteration.in_progress() for iteration in self._pending.values())
         return len(self.ready) + in_progress < factor * self._prefetch
 
+    def awaits_activity(self) -> bool:
+        """Return whether the next iteration's boxes depend on planes that are yet to be summed."""
+        ordinal = self._next_ordinal()
+        if self._choice is None or ordinal < MEASURED or self._choice.drawn_at(ordinal) != ordinal:
+            return False
+        return any(one.planes and one.waiting for one in self._pending.values())
+
     def allows_leases(self) -> bool:
         """Return whether a reader needs nothing from the driver but its boxes; see `leases`."""
         takes_all_boxes = self._choice is None and not self.joins_streams
@@ -314,6 +323,7 @@ class InFlight:
             position=self.order.report(info),
             highest_before=self._highest,
             member=info.member,
+            ordinal=ordinal,
         )
         self._pending[info.number] = iteration
         if self._mover is not None and boxes and (self.joins_streams or info.usable):
@@ -328,6 +338,8 @@ class InFlight:
         self.newest = info.number
         self._highest = max(self._highest, info.number)
         chosen, iteration.begins_turn = self._choose(info, ordinal)
+        if info.usable and info.member is None:
+            self._plan_planes(iteration, chosen)
         self._assign_boxes(iteration, chosen, readers)
         self._skip_unassigned(iteration, boxes)
         self._note_deal(iteration, readers)
@@ -391,8 +403,18 @@ class InFlight:
             return info.boxes, False
         boxes = choice.candidates(info.boxes)
         empty = choice.empty_places([box.empty_species for box in boxes])
-        places = choice.places(len(boxes), ordinal, info.member, empty)
+        activity = self._activity.before(choice.drawn_at(ordinal))
+        places = choice.places(len(boxes), ordinal, info.member, empty, activity)
         return [boxes[place] for place in places], choice.begins_turn(len(boxes), ordinal)
+
+    def _plan_planes(self, iteration: InFlightIteration, chosen: Sequence[Box]) -> None:
+        """Divide the planes among the chosen boxes, if the activity is to be measured."""
+        choice, tiles, ordinal = self._choice, iteration.boxes, iteration.ordinal
+        if choice is None or not choice.measures(len(tiles), ordinal) or not tiles[0].domain:
+            return
+        self._activity.forget(ordinal)
+        planes = planes_of(tiles, turn=(ordinal + MEASURED) // choice.turn)
+        iteration.planes = {box.index: planes[i :: len(chosen)] for i, box in enumerate(chosen)}
 
     def _deal(
         self, boxes: Sequence[Box], readers: Hosts, number: int
@@ -466,6 +488,8 @@ class InFlight:
             known = self._fingerprints.get(iteration.number, result.fingerprint)
             self._fingerprints[iteration.number] = min(known, result.fingerprint)
         iteration.bytes += ByteCounts(read=result.read_bytes)
+        if result.plane_sums is not None:
+            self._activity.add(iteration.ordinal, result.plane_sums)
 
         # A pack cannot be split, so one sample that another reader delivered rules out all of it.
         made = result.made.boxes
@@ -733,17 +757,19 @@ class InFlight:
         return contract.including(self.ordered.windows.contract()) if self.ordered else contract
 
     def ordered_state(self) -> Callable[[], Mapping[str, Array]]:
-        """Return a function that gives the "windows" and "sketches" at the present `position`."""
+        """Return a function that gives the state that goes with the present `position`."""
         first = next(iter([*self.ready, *self.pending()]), None)
         history = (first and first.history_before) or self._history
         windows: Callable[[], Mapping[str, Array]] = dict
         if self.ordered is not None:
             windows = (first and first.windowed and first.windowed.before) or self.ordered.state()
-        return lambda: with_prefixes({"windows": windows(), "sketches": history.state()})
+        measured = {"sketches": history.state(), "activity": self._activity.state()}
+        return lambda: with_prefixes({"windows": windows(), **measured})
 
     def load_ordered_state(self, arrays: Mapping[str, Array]) -> None:
         """Restore an `ordered_state`."""
         self._history = SketchHistory.from_state(under("sketches/", arrays))
+        self._activity = Activity(under("activity/", arrays))
         if self.ordered is not None:
             self.ordered.windows.load_state(under("windows/", arrays))
 

@@ -64,6 +64,8 @@ class InFlightIteration:
     highest_before: int = -1  # highest iteration number that preceded it
     member: Member | None = None
     begins_turn: bool = False  # other boxes are read than of the iteration before
+    ordinal: int = 0  # see `BoxChoice`
+    planes: Mapping[int, range] = field(default_factory=dict)  # that each box's reader also sums
     windowed: OrderedResult | None = None  # once its frames have entered the time windows
     moves: Moves | None = None  # of its stored frames, once its samples are complete
     slots_per_box: float = 0.0  # see `packing`
@@ -94,6 +96,7 @@ class InFlightIteration:
             groups=groups.groups_for((box.index for box in boxes), self.shards) or [0],
             held_out=bool(self.held_out),
             slots=math.ceil(len(boxes) * self.slots_per_box),
+            planes=[plane for box in boxes for plane in self.planes.get(box.index, ())],
         )
 
     def secondary_frames_for(self, reader: str) -> list[Any]:

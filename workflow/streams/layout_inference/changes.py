@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 from dataclasses import dataclass, field
 from itertools import islice
@@ -13,7 +13,7 @@ import numpy as np
 
 from workflow import streams
 from workflow.data.arrays.digests import digest_of
-from workflow.data.tiles import make_tiles
+from workflow.data.tiles import make_slabs
 from workflow.data.types import Frame
 from workflow.errors import DataError
 from workflow.streams.layouts.spec import SourceLayout
@@ -89,23 +89,26 @@ def _compare(iterations: Iterable[Iteration]) -> Changes:
         due = read_bytes < MAX_BYTES or (not member and ordinal.bit_count() <= 1)
         for record, components in contents.records.items():
             found.shapes.setdefault(record, [contents.shape(c) for c in components])
-            if not due or record in found.changed or not (frames := _read(iteration, record)):
+            if not due or record in found.changed:
                 continue
-            digest = "".join(digest_of(frame.arrays) for frame in frames)
-            if digests.setdefault((member, record), digest) != digest:
+            digest = ""
+            for frame in _read(iteration, record):
+                digest += digest_of(frame.arrays)
+                arrays = frame.arrays.values()
+                read_bytes += sum(array.nbytes for array in arrays)
+                if any(np.isfinite(array).any() for array in arrays):
+                    found.valid.add(record)
+                if any(array.dtype.kind == "c" for array in arrays):
+                    found.complex.add(record)
+            if digest and digests.setdefault((member, record), digest) != digest:
                 found.changed.add(record)
-            arrays = [array for frame in frames for array in frame.arrays.values()]
-            read_bytes += sum(array.nbytes for array in arrays)
-            if any(np.isfinite(array).any() for array in arrays):
-                found.valid.add(record)
-            if any(array.dtype.kind == "c" for array in frames[0].arrays.values()):
-                found.complex.add(record)
         iteration.release()
     return found
 
 
-def _read(iteration: Iteration, record: str) -> list[Frame]:
+def _read(iteration: Iteration, record: str) -> Iterator[Frame]:
     domain = iteration.boxes[0].domain
     on_grid = domain is not None and record in iteration.contents.meshes
-    boxes = make_tiles(domain, {"x": 1}) if on_grid else iteration.boxes
-    return [frame for frame in iteration.read(boxes, [record]) if isinstance(frame, Frame)]
+    groups = [[slab] for slab in make_slabs(domain)] if domain and on_grid else [iteration.boxes]
+    for boxes in groups:
+        yield from (frame for frame in iteration.read(boxes, [record]) if isinstance(frame, Frame))

@@ -24,7 +24,7 @@ from workflow.streams.openpmd.boxes import adopt_boxes, find_boxes
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.labels import DATE, LABEL, SECONDARY, decode_label, decode_secondary
 from workflow.streams.openpmd.layout import LayoutStep
-from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged
+from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged, in_planes
 from workflow.streams.openpmd.meshes import Lattice, Meshes, check_positions
 from workflow.streams.openpmd.positions import ParticleLocator, with_ranges
 from workflow.streams.openpmd.schema import (
@@ -52,7 +52,7 @@ T = TypeVar("T")
 class ComponentSelection:
     """The spans of a component to read for a box, and their conversion; see `Meshes.part`."""
 
-    spans: Sequence[Span]  # only particles have more than one
+    spans: Sequence[Span]  # which follow each other along the first axis
     how: Lattice | bool = False
     constant: Array | None = None
     indices: Array | None = None  # of particles found by position, instead of spans
@@ -320,7 +320,9 @@ class Iteration:
         constant = contents.constants.get(component)
         if contents.is_mesh(component):
             span, how = self.meshes.part(component, box, self.boxes, self._box_layout.axes)
-            return ComponentSelection(spans=[span], how=how, constant=constant)
+            is_fetched_tile = box.tile and constant is None
+            spans = in_planes(span, contents.shape(component)) if is_fetched_tile else [span]
+            return ComponentSelection(spans=spans, how=how, constant=constant)
         species = component.split("/")[0]
         shape = contents.shape(component)
         count = contents.count(species)

@@ -1,4 +1,4 @@
-"""Merge the reads of many small boxes.
+"""Merge the reads of many small boxes, and divide those that would move much else.
 
 Engines search all blocks of a variable for each selection, so one selection per box takes
 quadratic time. Neighbouring selections are therefore read as their bounding box and cut apart.
@@ -17,6 +17,17 @@ from workflow.streams.openpmd.step import Span, StreamStep
 
 GROUP = 256  # selections per merged read; fewer boxes than this are not worth merging
 SMALL = 4096  # elements that are cheaper to transfer than another request
+
+
+def in_planes(span: Span, shape: Sequence[int]) -> list[Span]:
+    """Divide a selection of three axes into its planes, if most of each plane lies beside it.
+
+    An engine moves all values of a block between the first and the last one of a selection.
+    """
+    start, count = span
+    if len(shape) != 3 or 2 * count[1] > shape[1] or count[1] * count[2] < SMALL:
+        return [span]
+    return [((start[0] + plane, *start[1:]), (1, *count[1:])) for plane in range(count[0])]
 
 
 def fetch_merged(step: StreamStep, wanted: Sequence[tuple[str, Span]]) -> list[Array]:

@@ -1,7 +1,8 @@
 """Fit the rollouts of a large grid into their budget: on the whole grid, or on a region of it.
 
 A local network needs only the cells within its reach for each step. With a halo of the reach times
-the number of steps, the rollout in a region is therefore that of the whole grid.
+the number of steps, the rollout in a region is therefore that of the whole grid. If a run reads
+only parts of its outputs, that halo must lie inside a part.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import Any
 import numpy as np
 
 from workflow.data.abilities.network_traits import NetworkTraits
-from workflow.data.abilities.patches import RIM
+from workflow.data.abilities.patches import RIM, cut_sides
 from workflow.data.arrays import locality
 from workflow.data.arrays.locality import Locality
 from workflow.data.types import Array
@@ -27,6 +28,7 @@ from workflow.training.validation.whole_outputs import LONG
 
 Arrays = Mapping[str, Array]
 SIDES = {1: 2**14, 2: 256, 3: 32}  # of a region, by the number of axes
+NARROWEST = 8
 
 
 @dataclass(frozen=True)
@@ -38,13 +40,23 @@ class Region:
     computed: Sequence[range]
 
     @classmethod
-    def central(cls, grid: Sequence[int], axes: Sequence[Locality], steps: int) -> Region:
-        """Return the one for so many steps. It takes all of an axis that its halo would cover."""
+    def central(
+        cls, grid: Sequence[int], axes: Sequence[Locality], steps: int, divided: Sequence[bool]
+    ) -> Region | None:
+        """Return the one for so many steps. It takes all of an axis that its halo would cover.
+
+        Along a `divided` axis of the domain it shrinks instead, and is None if too little is left.
+        """
         scored, computed = [], []
-        for length, axis in zip(grid, axes, strict=True):
-            halo = steps * axis.reach
-            first = (length - SIDES[len(grid)]) // 2
-            last = first + SIDES[len(grid)]
+        for length, axis, is_divided in zip(grid, axes, divided, strict=True):
+            halo, side = steps * axis.reach, SIDES[len(grid)]
+            if is_divided:
+                room = length - 2 * (halo + axis.stride + 1)
+                if room < NARROWEST:
+                    return None
+                side = int(min(side, room))
+            first = (length - side) // 2
+            last = first + side
             if halo + axis.stride >= first:
                 scored.append(range(length))
                 computed.append(range(length))
@@ -59,10 +71,11 @@ class Region:
     def is_whole(self) -> bool:
         return [*map(len, self.scored)] == [*self.grid]
 
-    def describe(self, labels: Sequence[str]) -> str:
-        """Name the scored cells. `labels` are the `Box.axes`."""
+    def describe(self, labels: Sequence[str], corner: Sequence[int]) -> str:
+        """Name the scored cells, whose first is at `corner`. `labels` are the `Box.axes`."""
         names = (axis_name(i, len(self.grid), labels) for i in range(len(self.grid)))
-        spans = (f"{n} {r.start}:{r.stop}" for n, r in zip(names, self.scored, strict=True))
+        axes = zip(names, corner, self.scored, strict=True)
+        spans = (f"{name} {first}:{first + len(cells)}" for name, first, cells in axes)
         return f"the cells {', '.join(spans)}"
 
     def crop(self, arrays: Arrays, cells: Sequence[range]) -> dict[str, Array]:
@@ -89,15 +102,16 @@ class Extent:
 
 def affordable_extent(
     steps: Sequence[PlacedStep], predict: PredictMany, traits: NetworkTraits, work: float
-) -> Extent:
+) -> Extent | None:
     """Choose among the newest steps. A long rollout is preferred to the whole grid.
 
-    One step in a region is always affordable.
+    One step in a region is always affordable, unless a part has no room for its halo.
     """
     steps = _newest(steps)
     first = steps[0].arrays
     grid = first[TARGET].shape[1:]
     whole = Region(grid, [*map(range, grid)], [*map(range, grid)])
+    divided = [*map(any, cut_sides(steps[0].sample.box, [True] * len(grid)))]
     if traits.reach is None:
         on_part = _OnParts(predict, first, whole)
         axes = locality.measure(on_part.of_fields, on_part.fields, grid)
@@ -112,12 +126,12 @@ def affordable_extent(
 
     long = next((i for i in range(1, len(steps)) if length_of(steps[:i]) >= LONG), len(steps))
     for count in range(long, 0, -1):
-        if extent(count, whole).work <= work:
+        if not any(divided) and extent(count, whole).work <= work:
             return extent(count, whole)
-        part = extent(count, Region.central(grid, axes, length_of(steps[:count])))
-        if part.work <= work:
-            return part
-    return extent(1, Region.central(grid, axes, 1))
+        region = Region.central(grid, axes, length_of(steps[:count]), divided)
+        if region is not None and (count == 1 or extent(count, region).work <= work):
+            return extent(count, region)
+    return None
 
 
 def _newest(steps: Sequence[PlacedStep]) -> Sequence[PlacedStep]:

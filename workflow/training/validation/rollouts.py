@@ -12,6 +12,7 @@ import numpy as np
 
 from workflow.data.abilities.context_arrays import without_context
 from workflow.data.abilities.network_traits import NetworkTraits
+from workflow.data.abilities.patches import is_part
 from workflow.data.arrays.stored import fetched
 from workflow.data.recipes import Deferred
 from workflow.data.types import Array, Sample
@@ -47,6 +48,10 @@ FOLLOWING = 2 / 3  # of the work, for the comparison with the data
 IN_REGION = (
     "The whole grid would take too long, so this is about {} of {}, with a halo for every step "
     "and without `conserved`. `billow evaluate` takes the whole grid."
+)
+IN_PART = (
+    "Only parts of the outputs were read, so this is about {} of {}, for the steps whose halo fits "
+    "and without `conserved`. `billow evaluate --on` takes the whole grid."
 )
 GOLDEN = 0.618034  # multiples of it spread evenly, however many there are
 
@@ -107,7 +112,7 @@ class RolloutRequest(Deferred):
         rollouts = _Rollouts(self, method)
         try:
             findings = rollouts.judge()
-        except _OtherShape:
+        except _NoRollout:
             return RolloutResult(self.preview.apply(method), unused=unused)
         except Exception as e:  # a network for one grid refuses others in its own way
             if self.traits is None or isinstance(e, PayloadLost):
@@ -122,8 +127,8 @@ class RolloutRequest(Deferred):
         return latest_frame(arrays[INPUT][None], history, len(arrays[TARGET]))[0], arrays[TARGET]
 
 
-class _OtherShape(Exception):
-    """The model's output is no frame."""
+class _NoRollout(Exception):
+    """The model's output is no frame, or a part has no room for the halo of one step."""
 
 
 class _Rollouts:
@@ -157,6 +162,8 @@ class _Rollouts:
         request, history = self._request, self._request.spacing.history
         following = FOLLOWING * request.work
         extent = affordable_extent(steps, self._predict, traits, max(following, request.long_work))
+        if extent is None:
+            raise _NoRollout
         region = extent.region
         if region.is_whole:
             of_all = extent.step_work * length_of(steps)
@@ -165,17 +172,23 @@ class _Rollouts:
             planned = steps if of_all < following else extent.steps
             beyond = request.work - following
         else:
-            self._where = region.describe(request.preview.axes)
-            self._preview = replace(self._preview, corner=[own.start for own in region.scored])
+            box, grid = extent.steps[0].sample.box, region.grid
+            corner = [own.start for own in region.scored]
+            if is_part(box) and len(box.axes) == len(grid):
+                corner = np.add(corner, [box.spans[a].low for a in box.axes[::-1]]).tolist()
+                grid = whole_grid(box, grid)
+            self._where = region.describe(request.preview.axes, corner)
+            self._preview = replace(self._preview, corner=corner)
             predict = RegionRollout(self._predict, region, extent.steps[0].arrays, history)
             evaluator = self._evaluator(predict, steps, [])
             planned = [
                 s._replace(arrays=region.crop(s.arrays, region.scored)) for s in extent.steps
             ]
             beyond = 0.0
-            evaluator.note(IN_REGION.format(self._where, "x".join(map(str, region.grid))))
+            note = IN_PART if is_part(box) else IN_REGION
+            evaluator.note(note.format(self._where, "x".join(map(str, grid))))
         self._follow(evaluator, planned, math.inf)
-        if length_of(planned) < min(length_of(steps), LONG):
+        if length_of(planned) < min(length_of(steps), LONG) and not is_part(steps[0].sample.box):
             evaluator.note(OUT_OF_WORK)
         return evaluator.conclude(request.channels, work=beyond)
 
@@ -271,7 +284,7 @@ class _Rollouts:
             self._calls += 1
             output = self._method(arrays).get(TARGET)
             if output is None or output.shape != arrays[TARGET].shape:
-                raise _OtherShape
+                raise _NoRollout
             return np.asarray(normalisation.denormalise(TARGET, output))
 
 

@@ -1,4 +1,7 @@
-"""The few held-out outputs of which a model of patches keeps the whole grid, for its rollouts."""
+"""The few held-out outputs of which a model of patches keeps the whole grid, for its rollouts.
+
+Of a simulation that is read in parts, it keeps the part that varies most.
+"""
 
 from __future__ import annotations
 
@@ -9,9 +12,10 @@ from itertools import pairwise
 import numpy as np
 
 from workflow.data.abilities.context_arrays import without_context
+from workflow.data.abilities.patches import is_part
 from workflow.data.arrays import stored
 from workflow.data.types import Sample
-from workflow.data.windows.steps import single_step
+from workflow.data.windows.steps import INPUT, single_step
 from workflow.data.windows.trajectories import Spacing, outputs_between, place_of
 
 LONG = 30  # model steps that they should span
@@ -45,7 +49,7 @@ class WholeOutputs:
         is_of_other = kept and not same and boxes[0].member is not None
         if is_of_other:
             return
-        new = self._reduced(same[0] if same else min(boxes, key=lambda box: box.key))
+        new = self._reduced(same[0] if same else self._most_varied(boxes))
         gaps = [self._steps_between(*pair) for pair in pairwise([*kept, new])]
         is_long = all(gaps[:-1]) and sum(gaps[:-1]) >= LONG
         if is_long and not 0 < gaps[-1] <= LONGEST_GAP:
@@ -58,9 +62,17 @@ class WholeOutputs:
             del kept[0 if sum(gaps[1:]) >= LONG else 1 + joined.index(min(joined))]
         self._samples = kept
 
+    def _most_varied(self, boxes: Sequence[Sample]) -> Sample:
+        ordered = sorted(boxes, key=lambda box: box.key)
+        if len(ordered) == 1:
+            return ordered[0]
+        squares = np.array([stored.channel_moments(box.arrays[INPUT])[1] for box in ordered])
+        shares = np.nan_to_num(squares) / np.nansum(squares, axis=0).clip(min=1e-300)
+        return ordered[int(shares.sum(axis=1).argmax())]
+
     def _reduced(self, sample: Sample) -> Sample:
         arrays = without_context(sample.arrays)
-        if FEWEST * _size_bytes(sample) > ROOM_BYTES:
+        if FEWEST * _size_bytes(sample) > ROOM_BYTES and not is_part(sample.box):
             arrays = dict(single_step(arrays, self.spacing().history))
         copies = {name: a if stored.is_stored(a) else a.copy() for name, a in arrays.items()}
         return replace(sample, arrays=copies)
