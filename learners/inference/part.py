@@ -8,13 +8,14 @@ import itertools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
 from learners.components.folding import first_half
 from learners.gated_net import GatedNet
 from learners.inference.parameters import Named
+from learners.inference.trained import TrainedModel
 from learners.supervised import Supervised
 from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.data.types import Array
@@ -22,10 +23,14 @@ from workflow.data.windows.rollout import latest_frame
 from workflow.errors import DataError
 from workflow.scoring.domain import weights_along_axes
 
-if TYPE_CHECKING:
-    from learners.inference.surrogate import Surrogate
-
 WHOLE_DOMAIN = "conserved", "cell_sizes", "repeated"  # the settings that are about it
+
+
+class _CallableModel(TrainedModel, Protocol):
+    @property
+    def halo(self) -> int | None: ...
+
+    def __call__(self, *inputs: Any, parameters: Named = None, time_s: Any = None) -> Any: ...
 
 
 def halo_of(traits: NetworkTraits) -> int | None:
@@ -35,7 +40,7 @@ def halo_of(traits: NetworkTraits) -> int | None:
     return math.ceil(traits.reach / traits.stride) * traits.stride + traits.stride - 1
 
 
-def _without_domain(model: Surrogate, is_divided: Sequence[bool]) -> Surrogate:
+def _without_domain(model: _CallableModel, is_divided: Sequence[bool]) -> _CallableModel:
     """Return the model without what takes its input for the whole domain along divided axes."""
     whole = model.model
     repeated = [0 if cut else n for n, cut in zip(whole.repeated, is_divided, strict=False)]
@@ -64,7 +69,7 @@ class Part:
         cells: For each axis, the indices in the whole grid of the cells that a call takes.
     """
 
-    def __init__(self, model: Surrogate, grid: Sequence[int], cells: Sequence[slice]) -> None:
+    def __init__(self, model: _CallableModel, grid: Sequence[int], cells: Sequence[slice]) -> None:
         if not isinstance(model.model, Supervised) or model.halo is None:
             raise DataError(
                 "part: the model's network must declare a finite reach; see billow.NetworkTraits."
@@ -164,8 +169,8 @@ class Part:
         if len(at) < len(self._windows):
             outputs = [self._joined(call, state, (*at, one)) for one in self._windows[len(at)]]
             return np.concatenate(outputs, axis=2 + len(at))
-        output = call(state[..., *(window.computed for window in at)])
-        return output[..., *(window.kept for window in at)]
+        computed, kept = ((..., *cells) for cells in zip(*at, strict=True))
+        return call(state[computed])[kept]
 
     def _keep_integrals(
         self, output: Array, state: Array, all_reduce: Callable[[Array], Array]

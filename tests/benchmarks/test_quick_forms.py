@@ -18,8 +18,15 @@ NEED_A_SPECIAL_MACHINE = {  # network namespaces, much idle memory or a solver
     "rollouts",
     "two_hosts",
 }
-TAKE_MINUTES = {"attack", "box_turns", "diagnosis", "large_simulation", "stages", "whole_job"}
-TAKE_MINUTES |= {"parts"}
+TAKE_MINUTES = {
+    "attack",
+    "box_turns",
+    "diagnosis",
+    "large_simulation",
+    "parts",
+    "stages",
+    "whole_job",
+}
 UNMEASURED = {  # probably a minute or more
     "all_reduce",
     "density",

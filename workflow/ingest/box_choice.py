@@ -16,7 +16,6 @@ import math
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
 
 import numpy as np
 
@@ -116,7 +115,9 @@ class BoxChoice:
         """Return which of so many boxes are read, given the `activity` of each at `drawn_at`."""
         if boxes <= self.count or (self.reads_first and not ordinal):
             return [*range(boxes)]
-        active = self._active(activity, ordinal) if np.shape(activity) == (boxes,) else []
+        active = []
+        if activity is not None and len(activity) == boxes:
+            active = self._active(activity, ordinal)
         in_turn = max(1, self.count // 2) if self.follows_activity else self.count
         cycle, turn = divmod(ordinal // self.turn, math.ceil(boxes / in_turn))
         rng = np.random.default_rng([self.seed, cycle, member.index if member else 0])
@@ -124,8 +125,8 @@ class BoxChoice:
         others = (place for place in order if place not in empty and place not in active)
         return [*active, *islice(others, self.count - len(active))]
 
-    def _active(self, activity: Any, ordinal: int) -> list[int]:
-        count = min(math.ceil(self.count / 2), np.count_nonzero(activity))
+    def _active(self, activity: Array, ordinal: int) -> list[int]:
+        count = min(math.ceil(self.count / 2), int(np.count_nonzero(activity)))
         if not count:
             return []
         rng = np.random.default_rng([self.seed, self.drawn_at(ordinal)])

@@ -16,7 +16,7 @@ from __future__ import annotations
 import functools
 import math
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -98,7 +98,8 @@ def lines_along(frame: Array, axis: int) -> Array:
 
     As a field, they give the same findings about their last axis.
     """
-    return np.asarray(frame[:, *line_cells(frame.shape[1:], axis)], np.float64)
+    index: Any = (slice(None), *line_cells(frame.shape[1:], axis))
+    return np.asarray(frame[index], np.float64)
 
 
 def line_cells(grid: Sequence[int], axis: int) -> list[Array]:

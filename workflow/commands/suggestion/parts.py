@@ -26,14 +26,14 @@ class Parts(NamedTuple):
     per_reader: int | None = None
 
     @property
-    def count(self) -> int:
+    def per_output(self) -> int:
         """The tiles that are read of each output."""
         return self.readers * (self.per_reader or 1)
 
     @property
     def share(self) -> float:
         """Of each output, that is read."""
-        return min(1.0, self.count / math.prod(self.tiles.values()))
+        return min(1.0, self.per_output / math.prod(self.tiles.values()))
 
 
 def choose_parts(grid: Sequence[int], patch: Sequence[int], axes: Sequence[str]) -> Parts:

@@ -137,7 +137,7 @@ def training_settings(travel: Travel, batch_size: int, axes: Sequence[str] | Non
         training.batches = min(max(BATCHES, covering), MOST_BATCHES)
     if training.patch and axes is not None:
         training.parts = choose_parts(grid, training.patch, axes)
-        training.batches = math.ceil(training.batches / training.parts.count)
+        training.batches = math.ceil(training.batches / training.parts.per_output)
     return training
 
 
@@ -184,7 +184,7 @@ def storage_settings(
     """
     default = ReplayConfig().reservoir
     tiles = math.prod(training.parts.tiles.values()) if training.parts else 1
-    read = training.parts.count if training.parts else 1
+    read = training.parts.per_output if training.parts else 1
     frame_bytes = 4 * max(1, frame_values // tiles)
     per_sample = pairing.get("history", 1) + pairing.get("unroll", 1)
     span = (per_sample - 1) * pairing.get("stride", 1)
