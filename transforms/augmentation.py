@@ -9,7 +9,7 @@ from dataclasses import replace
 import numpy as np
 
 from transforms.fields import Patch
-from transforms.patches import DomainPatch
+from transforms.patches import ACTIVE_SHARE, WALL_SHARE, DomainPatch
 from workflow.data.abilities import ragged
 from workflow.data.abilities.context_arrays import context_of, without_context
 from workflow.data.abilities.network_traits import NetworkTraits
@@ -63,6 +63,8 @@ class Augmenter:
                 traits=traits,
                 keeps_sides=i == len(stages) - 1,
                 repeated=(*repeated,),
+                wall_share=WALL_SHARE,
+                active_share=ACTIVE_SHARE if has_states else 0.0,
                 history=history,
                 has_states=has_states,
             )

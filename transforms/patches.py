@@ -23,7 +23,7 @@ from workflow.data.windows.steps import INPUT, TARGET, single_step
 WIDEST_RIM = 10  # a patch is at least so many times as wide
 USUAL_REACH = 11  # of a network that declares none
 WALL_SHARE = 0.4  # of the training patches
-ACTIVE_SHARE = 0.75  # of those that are not moved to a wall
+ACTIVE_SHARE = 0.75  # of those of a next-step model
 EXAMINED_CELLS = 2**12  # to find where something happens, for one training patch
 
 
@@ -105,8 +105,8 @@ class DomainPatch(Patch):
     traits: NetworkTraits
     keeps_sides: bool = True
     repeated: tuple[int, ...] = ()
-    wall_share: float = WALL_SHARE
-    active_share: float = ACTIVE_SHARE
+    wall_share: float = 0.0
+    active_share: float = 0.0
     examined_cells: float = EXAMINED_CELLS
     history: int = 0
     has_states: bool = False
@@ -138,7 +138,8 @@ class DomainPatch(Patch):
 
     def _place(self, frame: Frame, axes: Sequence[_Axis], rng: np.random.Generator) -> list[int]:
         """Return the first cell along each axis."""
-        is_active = self.active_share == 1 or rng.random() < self.active_share
+        share = self.active_share
+        is_active = rng.random() < share if 0 < share < 1 else share == 1
         centre = self._active_cell(frame, axes, rng) if is_active else None
         if centre is None:
             firsts = [axis.anywhere(rng) for axis in axes]

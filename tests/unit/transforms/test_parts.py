@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 import billow
-from transforms.patches import DomainPatch
+from transforms.patches import ACTIVE_SHARE, WALL_SHARE, DomainPatch
 from workflow.commands.suggestion.parts import PART_CELLS, choose_parts
 from workflow.data.abilities.patches import RIM, place_array, placed_box
 from workflow.data.tiles import make_tiles
@@ -21,7 +21,8 @@ def patches_of(box, field, count, **settings):
     arrays = {"input": 0 * field[cells], "target": field[cells]}
     box = placed_box(place_array(box))
     frame = Frame(stream="s", iteration=0, time_s=0.0, dt_s=0.0, box=box, arrays=arrays)
-    stage = DomainPatch(size=20, history=1, has_states=True, **settings)
+    shares = {"wall_share": WALL_SHARE, "active_share": ACTIVE_SHARE}
+    stage = DomainPatch(size=20, history=1, has_states=True, **shares, **settings)
     rng = np.random.default_rng(0)
     return [stage.apply(frame, rng).arrays for _ in range(count)]
 
