@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -10,7 +11,6 @@ import yaml
 import billow
 from tests.integration.test_compiled import ENVIRONMENT, EXAMPLES, MPIRUN, PREFIX
 from workflow.commands.cli.app import main
-from workflow.system.processes import python_environment
 
 SOLVER = EXAMPLES.parent / "mpi_solver.py"
 pytestmark = [
@@ -40,8 +40,11 @@ def test_a_model_that_is_trained_on_tiles_of_its_stream_runs_on_its_ranks(
         finally:
             solver.terminate()
 
-    environment = python_environment() | {"MPI4PY_LIBMPI": f"{PREFIX}/lib/libmpi.so"}
-    environment |= {"PATH": ENVIRONMENT["PATH"], "OMP_NUM_THREADS": "1"}
+    # Only these ranks get mpi4py, because other packages import it if they find it.
+    packages = Path(PREFIX, "lib", f"python3.{sys.version_info.minor}", "site-packages")
+    Path("mpi").mkdir()
+    Path("mpi/mpi4py").symlink_to((packages / "mpi4py").resolve(strict=True))
+    environment = ENVIRONMENT | {"PYTHONPATH": str(tmp_path / "mpi"), "OMP_NUM_THREADS": "1"}
     predict = [*ranks, sys.executable, SOLVER, "predict", "run", "3"]
     subprocess.run(predict, env=environment, check=True, timeout=180)
     saved = [np.load(f"rank-{rank}.npz") for rank in range(4)]

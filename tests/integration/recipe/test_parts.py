@@ -88,7 +88,7 @@ def pulse(time):
 
 
 @pytest.mark.parametrize("inline", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_the_tiles_follow_a_local_event_also_after_a_resume(tmp_path, inline):
+def test_the_tiles_follow_a_local_event_also_after_a_resume(tmp_path, capsys, inline):
     path = write_blocks(tmp_path / "u.bp5", map(pulse, range(30)))
     config = config_of(path, {"x": 8, "y": 8}, conserved=[])
     config["transforms"] |= {"count": 2, "boxes_per_actor": 1}
@@ -99,6 +99,7 @@ def test_the_tiles_follow_a_local_event_also_after_a_resume(tmp_path, inline):
     assert all(len(boxes) == 2 for boxes in read.values())
     assert all(27 in read[output] for output in range(2, 30))
     assert whole.summary["bytes"]["read"] < 0.06 * whole.summary["bytes"]["offered"]
+    assert " % of it read" in capsys.readouterr().out
 
     first = billow.run(config, "limits.max_steps=3", out=tmp_path / "split", inline=inline)
     resumed = billow.resume(first, "limits.max_steps=null", inline=inline)

@@ -69,11 +69,15 @@ class RolloutMonitor:
         work: float,
         *,
         is_final: bool = True,
+        with_halos: bool = False,
     ) -> RolloutRequest:
-        """Return rollouts on the validation samples, which take the place of a preview."""
+        """Return rollouts on the validation samples, which take the place of a preview.
+
+        `with_halos` says that those of a part will be those of the whole domain.
+        """
         spacing = self.spacing()
         first = samples[0]
-        self._has_parts = _is_part(first, spacing)
+        self._has_parts = _is_part(first, spacing) and not with_halos
         surveyed = min(SURVEY_SAMPLES, SURVEY_BYTES // max(1, first.arrays[INPUT].nbytes))
         return RolloutRequest(
             samples=samples if is_final else _of_few_places(samples, spacing),

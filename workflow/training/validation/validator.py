@@ -434,7 +434,12 @@ class Validator:
         allowed = partial(training.allowed, steps=steps, sample=self.windows.newest().samples[0])
         is_final = share is work_budget.FINAL
         request = self.rollouts.request(
-            samples, preview, self.baselines.weights(), allowed(share), is_final=is_final
+            samples,
+            preview,
+            self.baselines.weights(),
+            allowed(share),
+            is_final=is_final,
+            with_halos=self.windows.whole is not None,
         )
         if self.windows.whole is None:
             return request

@@ -189,8 +189,11 @@ def _data(summary: Summary, noun: str) -> Rows:
     unexplained = "" if summary["ledger_closed"] else "; some are NOT accounted for"
     text = f"{counted(ledger['produced'], noun)}: {', '.join(parts)}{unexplained}"
     if written := summary.get("checkpoint_bytes"):
-        streamed = format_bytes(summary["bytes"]["offered"])
-        text += f"; {streamed} streamed, {format_bytes(written)} written to checkpoints"
+        offered, read = summary["bytes"]["offered"], summary["bytes"]["read"]
+        text += f"; {format_bytes(offered)} streamed"
+        if counts["skipped"] and offered:
+            text += f", {100 * read / offered:.2g} % of it read"
+        text += f", {format_bytes(written)} written to checkpoints"
     if unsaved := ledger.get("unsaved"):
         text += (
             f"\n{unsaved} left replay in a crash, as replay.checkpoint_budget had not saved them"
