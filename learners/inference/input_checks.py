@@ -18,7 +18,6 @@ from learners.inference.swapped_axes import swapped_grids
 from learners.inference.trained import TrainedModel
 from learners.runtime.tracing import is_traced
 from workflow.data.abilities.context_arrays import without_context
-from workflow.data.abilities.model_abilities import ModelAttributes
 from workflow.data.contract import DataContract, Difference
 from workflow.data.contract.comparison import describe_mesh, mesh_differences
 from workflow.data.windows.steps import EDGES, INPUT, POSITIONS
@@ -43,7 +42,7 @@ class InputCheck:
         self._contract = trained.contract
         self._samples = {name: array.shape[1:] for name, array in trained.examples.items()}
         self._takes_parts = trained.takes_parts
-        self._conserves = bool(ModelAttributes(trained.model).conserved)
+        self._conserves = bool(trained.about.get("model", {}).get("conserved"))  # needs no code
         self._needs = needs
         self._parameters = parameters
         self._boundaries = boundaries

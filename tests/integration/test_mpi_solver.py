@@ -1,8 +1,8 @@
 """The solver with mpi4py on four ranks, from its first output to the model on every rank."""
 
+import os
 import subprocess
 import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,9 +13,10 @@ from tests.integration.test_compiled import ENVIRONMENT, EXAMPLES, MPIRUN, PREFI
 from workflow.commands.cli.app import main
 
 SOLVER = EXAMPLES.parent / "mpi_solver.py"
+MPI4PY = os.environ.get("BILLOW_MPI4PY", "")  # a folder with that package, for this interpreter
 pytestmark = [
     pytest.mark.medium,
-    pytest.mark.skipif(not PREFIX, reason="BILLOW_MPI_PREFIX names no MPI with ADIOS2"),
+    pytest.mark.skipif(not (PREFIX and MPI4PY), reason="needs BILLOW_MPI_PREFIX and BILLOW_MPI4PY"),
 ]
 
 
@@ -40,11 +41,8 @@ def test_a_model_that_is_trained_on_tiles_of_its_stream_runs_on_its_ranks(
         finally:
             solver.terminate()
 
-    # Only these ranks get mpi4py, because other packages import it if they find it.
-    packages = Path(PREFIX, "lib", f"python3.{sys.version_info.minor}", "site-packages")
-    Path("mpi").mkdir()
-    Path("mpi/mpi4py").symlink_to((packages / "mpi4py").resolve(strict=True))
-    environment = ENVIRONMENT | {"PYTHONPATH": str(tmp_path / "mpi"), "OMP_NUM_THREADS": "1"}
+    environment = ENVIRONMENT | {"PYTHONPATH": MPI4PY, "OMP_NUM_THREADS": "1"}
+    environment["MPI4PY_LIBMPI"] = f"{PREFIX}/lib/libmpi.so"
     predict = [*ranks, sys.executable, SOLVER, "predict", "run", "3"]
     subprocess.run(predict, env=environment, check=True, timeout=180)
     saved = [np.load(f"rank-{rank}.npz") for rank in range(4)]

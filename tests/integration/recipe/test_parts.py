@@ -18,6 +18,7 @@ import billow
 from learners.components.change_scale import update_change_scale
 from tests.support.parts import config_of, wave, write_blocks
 from workflow.commands.cli.app import main
+from workflow.commands.cli.display.final_block import print_summary
 from workflow.commands.suggestion import parts
 from workflow.data import tiles
 
@@ -99,6 +100,7 @@ def test_the_tiles_follow_a_local_event_also_after_a_resume(tmp_path, capsys, in
     assert all(len(boxes) == 2 for boxes in read.values())
     assert all(27 in read[output] for output in range(2, 30))
     assert whole.summary["bytes"]["read"] < 0.06 * whole.summary["bytes"]["offered"]
+    print_summary(whole.summary, whole.folder)
     assert " % of it read" in capsys.readouterr().out
 
     first = billow.run(config, "limits.max_steps=3", out=tmp_path / "split", inline=inline)
