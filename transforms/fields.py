@@ -21,7 +21,7 @@ from transforms import meshes
 from transforms.invalid_cells import inspect_fields
 from workflow.data.abilities import transform_abilities as abilities
 from workflow.data.abilities.transform_abilities import DeclaresDraws, supports
-from workflow.data.arrays import locality, stored
+from workflow.data.arrays import locality, scratch, stored
 from workflow.data.contract import ArrayMeaning, Channel, DataContract
 from workflow.data.contract.description import TIME
 from workflow.data.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
@@ -258,7 +258,8 @@ class NextStep(_FieldStage):
             if isinstance(inspected, Dropped):
                 return inspected
             frame = inspected
-            kept = {name: np.require(a, requirements="O") for name, a in self.stack(frame).items()}
+            made = self.stack(frame).items()
+            kept = {name: a if a.flags.owndata else scratch.copy(a) for name, a in made}
             arrays = {**frame.arrays, **kept}
         given = {}
         for record in self.given:
@@ -435,7 +436,9 @@ def _with_constants(array: Array, first_given: int, steps: Sequence[Array]) -> A
     for i, values in enumerate(steps):
         key = values.tobytes()
         if key not in constants:
-            channels = np.multiply.outer(values, np.ones(array.shape[1:], values.dtype))
+            shape = len(values), *array.shape[1:]
+            channels = scratch.empty(shape, values.dtype, like=stored.local_values(array))
+            channels.T[...] = values
             constants[key] = stored.in_memory(channels) if stored.is_stored(array) else channels
         first = first_given + i * per_step
         parts += [channel_range(array, first, first + per_step), constants[key]]

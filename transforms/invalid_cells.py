@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from workflow.data.arrays import scans
+from workflow.data.arrays import scans, scratch
 from workflow.data.types import Array, FieldSummary, Frame, Unit
 from workflow.data.windows.division import MIN_FILL
 
@@ -104,7 +104,7 @@ class _Cells:
     def _remove(self, where: tuple[int, ...], cells: Array) -> None:
         if not self._may_write:
             dtype = np.result_type(self.values.dtype, np.float32)
-            self.values = self.values.astype(dtype)
+            self.values = scratch.copy(self.values, dtype)
             self.changed = self._may_write = True
         self.values[where][cells] = COMPLEX_NAN if self.values.dtype.kind == "c" else np.nan
         if not where:  # otherwise `mask` does so, after the last channel
@@ -186,7 +186,7 @@ class _Cells:
 
 
 def _without(values: Array, value: float) -> _Masked:
-    out = np.empty(values.shape, np.result_type(values.dtype, np.float32))
+    out = scratch.empty(values.shape, np.result_type(values.dtype, np.float32), like=[values])
     return _Masked(out, scans.convert(values, out, fill=value, final=True))
 
 
@@ -203,7 +203,7 @@ def _without_fill(values: Array, value: float, sample: Array) -> _Masked | None:
         return None
     if np.count_nonzero(np.diff(sample)) < MIN_CELLS - 1:  # such as a field of a few materials
         return None
-    if np.count_nonzero(values == value) < 2:
+    if scratch.count(lambda own: own == value, values) < 2:
         return None
     masked = _without(values, value)
     rest = masked.rest
@@ -228,8 +228,8 @@ def _outliers(values: Array, low: float, high: float, sample: Array) -> Array | 
         return None
     if _is_peak(values, high if high - centre == top else low, centre):
         return None
-    distance = np.abs(values - centre)
-    if np.count_nonzero(distance > top / GAP) > most:
+    distance = scratch.elementwise(lambda own: np.abs(own - centre), values)
+    if scratch.count(lambda own: own > top / GAP, distance) > most:
         return None
     far = distance[distance > usual]
     if len(far) > most:
@@ -244,7 +244,8 @@ def _outliers(values: Array, low: float, high: float, sample: Array) -> Array | 
 
 def _is_peak(values: Array, extreme: float, centre: float) -> bool:
     """Return whether the values fall off gradually on both sides of an extreme one."""
-    *row, at = np.unravel_index(np.argmax(values == extreme), values.shape)
+    is_extreme = scratch.elementwise(lambda own: own == extreme, values)
+    *row, at = np.unravel_index(np.argmax(is_extreme), values.shape)
     line = np.abs(values[tuple(row)].astype(np.float64) - centre)
     for side in (line[at:][:4], line[: at + 1][::-1][:4]):
         lower = side[side < line[at]]

@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 
 import numpy as np
 
-from workflow.data.arrays import scans
+from workflow.data.arrays import scans, scratch
 from workflow.data.contract.off_grid import is_off_grid
 from workflow.data.types import Array, Frame
 from workflow.data.windows.steps import EDGES
@@ -75,7 +75,10 @@ def _narrow(channel: Array, si: float, out: Array) -> bool:
     if not low < high:  # it is constant, or has no valid cell
         return float(np.float32(low)) == low or found.invalid == channel.size
     ends_are_exact = all(float(np.float32(end)) == end for end in (low, high))
-    return ends_are_exact and np.array_equal(out, channel.astype(np.float64) * si, equal_nan=True)
+    return ends_are_exact and all(
+        np.array_equal(out[block], channel[block].astype(np.float64) * si, equal_nan=True)
+        for block in scratch.blocks(channel)
+    )
 
 
 def _is_single(part: Part) -> bool:
@@ -85,8 +88,9 @@ def _is_single(part: Part) -> bool:
 def _allocate(found: Sequence[Part], dtype: type[np.floating]) -> tuple[Array, list[Array]]:
     """Return an array for all channels, and the view of each part."""
     starts = [0, *accumulate(len(values) for values, _ in found)]
-    whole = np.empty((starts[-1], *found[0][0].shape[1:]), dtype)
-    return whole, [whole[first:last] for first, last in pairwise(starts)]
+    first = found[0][0]
+    whole = scratch.empty((starts[-1], *first.shape[1:]), dtype, like=[first])
+    return whole, [whole[low:high] for low, high in pairwise(starts)]
 
 
 def _joined(found: Sequence[Part], dtype: type[np.floating]) -> Array:

@@ -16,6 +16,7 @@ from transforms.fields import Patch, cells_of
 from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.data.abilities.patches import RIM, cut_sides
 from workflow.data.arrays import stored
+from workflow.data.tiles import SLAB_CELLS
 from workflow.data.types import Array, Frame
 from workflow.data.windows.rollout import latest_frame
 from workflow.data.windows.steps import INPUT, TARGET, single_step
@@ -113,7 +114,7 @@ class DomainPatch(Patch):
 
     def for_validation(self) -> DomainPatch:
         """Return the stage whose patches all lie where something happens."""
-        return replace(self, wall_share=0.0, active_share=1.0, examined_cells=math.inf)
+        return replace(self, wall_share=0.0, active_share=1.0, examined_cells=SLAB_CELLS)
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         grid, size = self._layout(frame)

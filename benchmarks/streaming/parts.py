@@ -4,7 +4,7 @@
 
 The config is that of `billow init`, with fewer training steps for the rows on memory. The share
 that leaves the solver is all traffic on the loopback interface, so nothing else should use that.
-The full form needs 16 GiB of disk for its sample.
+The full form needs 20 GiB of disk.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from workflow.data.types import Array
 from workflow.system.processes import python_environment
 
 WRITER = [sys.executable, "-m", "benchmarks.streaming.block_writer"]
-SAMPLE, GIB = 8, 2**30
+SAMPLE, SHORT, GIB = 8, 2, 2**30
+PREDICTIONS = {"evaluate": ["--rollout", "1"], "infer": ["--out", "out.bp5"]}
 NINTH = "source.tiles={x: 6, y: 6}", "transforms.count=2", "transforms.boxes_per_actor=2"
 PER_TILE = "replay.batches_per_sample=12", "replay.recent=8"  # as `init` sets them for four tiles
 
@@ -65,7 +66,7 @@ def peak_memory(command: Sequence[str], folder: Path, output: str) -> Memory:
     return Memory(largest, total)
 
 
-def costs(cells: int, outputs: int) -> tuple[dict[str, Memory], float]:
+def costs(cells: int, outputs: int, *, predicts: bool = True) -> tuple[dict[str, Memory], float]:
     """Return the memory of each command, and the share of the stream that is sent."""
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as name:
         folder = Path(name).resolve()
@@ -82,18 +83,31 @@ def costs(cells: int, outputs: int) -> tuple[dict[str, Memory], float]:
             finally:
                 writer.kill()
         sent += psutil.net_io_counters(pernic=True)["lo"].bytes_sent
+        if predicts:
+            call([*WRITER, "short.bp5", str(cells), str(SHORT)], folder=folder)
+            for name, options in PREDICTIONS.items():
+                command = [*BILLOW, name, "run", "--on", "short.bp5", *options]
+                peaks[name] = peak_memory(command, folder, f"{name}.txt")
     return peaks, sent / (outputs * 4 * 4 * cells**3)
 
 
 def growth(small: int, large: int, outputs: int) -> Rows:
     """Compare a grid that is read in parts with one that is read whole."""
-    (whole, _), (parts, share) = costs(small, outputs), costs(large, outputs)
+    (whole, _), (parts, _) = costs(small, outputs), costs(large, outputs)
     rows = []
     for name, peak in parts.items():
         case, peer = f"{name} on {large}³: largest process", whole[name].largest / GIB
         rows.append(row(case, "GiB", peak.largest / GIB, f"{small}³", peer))
-    rows.append(row(f"run on {large}³: all processes", "GiB", parts["run"].total / GIB))
-    return [*rows, row(f"sent of the stream of {large}³", "share", share)]
+    return rows
+
+
+def stream(cells: int, outputs: int) -> Rows:
+    """Measure all processes of a run, and its traffic."""
+    peaks, share = costs(cells, outputs, predicts=False)
+    return [
+        row(f"run on {cells}³: all processes", "GiB", peaks["run"].total / GIB),
+        row(f"sent of the stream of {cells}³", "share", share),
+    ]
 
 
 def ninth(cells: int, outputs: int) -> Rows:
@@ -123,6 +137,9 @@ def local_event() -> Rows:
 
 def run(quick: bool = False) -> Rows:
     """Return the memory, the traffic and the errors."""
-    rows = growth(64, 160, 16) if quick else growth(128, 512, 60) + ninth(320, 150) + local_event()
+    if quick:
+        rows = growth(64, 160, 16)
+    else:
+        rows = growth(128, 384, 30) + stream(512, 60) + ninth(320, 150) + local_event()
     show("A simulation in parts", rows, 3)
     return rows

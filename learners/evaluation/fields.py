@@ -17,7 +17,7 @@ from learners.inference.surrogate import Surrogate
 from learners.networks import load_network
 from learners.runtime.devices import describe_device
 from workflow.data.abilities.context_arrays import context_of
-from workflow.data.arrays import locality
+from workflow.data.arrays import locality, scratch
 from workflow.data.contract import DataContract
 from workflow.data.types import Array
 from workflow.data.windows.rollout import latest_frame, masked_like
@@ -46,6 +46,7 @@ from workflow.system.tracebacks import describe_error
 
 Arrays = Mapping[str, Array]
 SHOWN_STEPS = 8
+PICTURE_SIDE = 2048  # cells
 CORNER = 32  # cells along each axis
 TRIAL_DRAWS = 8  # that tell whether a model is stochastic
 
@@ -125,7 +126,7 @@ def _corner(arrays: Arrays, target: str) -> Arrays | None:
 
 def _stacked(arrays: Sequence[Array]) -> Array:
     """Like `np.stack`, without a copy of a single array."""
-    return np.asarray(arrays[0])[None] if len(arrays) == 1 else np.stack(arrays)
+    return np.asarray(arrays[0])[None] if len(arrays) == 1 else scratch.stack(arrays)
 
 
 class MeanLosses:
@@ -318,7 +319,7 @@ class FieldEvaluation:
     def _offer_example(self, steps: int, errors: Array, truth: Array, prediction: Array) -> None:
         errors = np.where(np.isnan(errors), 0, errors)
         channel = int(errors.argmax())
-        truth, prediction = (np.atleast_2d(field)[channel].copy() for field in (truth, prediction))
+        truth, prediction = (_picture(np.atleast_2d(f)[channel]) for f in (truth, prediction))
         new = _Example(steps, float(errors.sum()), channel, truth, prediction, self._origin)
         old = self._example
         if old is None or (new.steps, new.error) >= (old.steps, old.error):
@@ -415,10 +416,9 @@ class FieldEvaluation:
             if values.ndim == 1:
                 axes.plot(values)
                 continue
-            plane = values[len(values) // 2] if values.ndim == 3 else values
             low = -limit if title == "error" else float(np.nanmin(truth))
             image = axes.imshow(
-                plane, origin="lower", cmap="RdBu_r", vmin=low, vmax=low + 2 * limit
+                values, origin="lower", cmap="RdBu_r", vmin=low, vmax=low + 2 * limit
             )
             figure.colorbar(image)
         title = [*results["channels"]][example.channel]
@@ -427,6 +427,13 @@ class FieldEvaluation:
         figure.suptitle(title, parse_math=False, wrap=True)
         figure.savefig(folder / "vrmse.png")
         _draw_members(folder / "parameters.png", results["members"])
+
+
+def _picture(values: Array) -> Array:
+    """Return a copy of the cells that a plot shows."""
+    plane = values[len(values) // 2] if values.ndim == 3 else values
+    step = math.ceil(max(plane.shape) / PICTURE_SIDE) if plane.ndim > 1 else 1
+    return plane[(slice(None, None, step),) * plane.ndim].copy()
 
 
 def _draw_members(file: Path, members: Sequence[Mapping[str, Any]]) -> None:

@@ -48,6 +48,11 @@ class Boundaries:
                 why = f"The model does not get {marks}, so '{label}' must be NaN there."
                 self._unmarked[channel] = why
 
+    @property
+    def hides_values(self) -> bool:
+        """Whether a sample differs from its simulation's state."""
+        return bool(self._conditions)
+
     def check(self, inputs: Tensor) -> None:
         """Raise DataError if nothing shows which nodes are prescribed."""
         for channel, why in self._unmarked.items():
@@ -63,7 +68,7 @@ class Boundaries:
 
     def revealed(self, inputs: Tensor) -> Tensor:
         """Return a sample's input with numbers at those nodes, as its simulation had."""
-        return self._with_frames(inputs, *self._prescribed(inputs)) if self._conditions else inputs
+        return self._with_frames(inputs, *self._prescribed(inputs))
 
     def restored(self, output: Tensor, inputs: Tensor) -> Tensor:
         """Return a prediction with the prescribed values, wherever the input has numbers."""

@@ -81,7 +81,7 @@ class PhysicalFunction:
 
     def of_sample(self, arrays: Mapping[str, Array]) -> dict[str, Array]:
         """Return what the run's transforms have made, as its simulation would have passed it."""
-        if INPUT not in arrays:
+        if INPUT not in arrays or not self._boundaries.hides_values:
             return dict(arrays)
         return {**arrays, INPUT: self._boundaries.revealed(as_tensor(arrays[INPUT])).numpy()}
 

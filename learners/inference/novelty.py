@@ -9,6 +9,7 @@ import numpy as np
 from learners.inference.fill_values import without_fills
 from learners.inference.rollout import input_frames
 from learners.inference.trained import TrainedModel
+from workflow.data.arrays import scratch
 from workflow.data.contract import Difference, extremes
 from workflow.data.types import Array
 from workflow.data.windows.steps import INPUT, TARGET
@@ -39,9 +40,12 @@ def _scaled_by_examples(trained: TrainedModel, name: str, batch: Array, *, is_cl
 
 def root_mean_square(array: Array, *, masks: bool) -> float:
     """Return that of all values. With `masks`, NaN is left out."""
-    cells = array[~np.isnan(array)] if masks else array.reshape(-1)
-    squares = np.einsum("i,i->", cells, cells, dtype=np.float64)
-    return math.sqrt(squares / cells.size) if cells.size else math.nan
+    squares, count = 0.0, 0
+    for values in (array[block] for block in scratch.blocks(array)):
+        cells = values[~np.isnan(values)] if masks else values.reshape(-1)
+        squares += np.einsum("i,i->", cells, cells, dtype=np.float64)
+        count += cells.size
+    return math.sqrt(squares / count) if count else math.nan
 
 
 class NoveltyCheck:

@@ -6,7 +6,7 @@ import copy
 import functools
 import itertools
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
@@ -20,17 +20,22 @@ from learners.supervised import Supervised
 from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.data.types import Array
 from workflow.data.windows.rollout import latest_frame
+from workflow.data.windows.steps import INPUT, TARGET
 from workflow.errors import DataError
 from workflow.scoring.domain import weights_along_axes
 
 WHOLE_DOMAIN = "conserved", "cell_sizes", "repeated"  # the settings that are about it
 
 
-class _CallableModel(TrainedModel, Protocol):
+class CallableModel(TrainedModel, Protocol):
+    """What a `Part` needs of a `Surrogate`."""
+
     @property
     def halo(self) -> int | None: ...
 
     def __call__(self, *inputs: Any, parameters: Named = None, time_s: Any = None) -> Any: ...
+
+    def results(self, method: str, arrays: Any) -> dict[str, Array]: ...
 
 
 def halo_of(traits: NetworkTraits) -> int | None:
@@ -40,7 +45,7 @@ def halo_of(traits: NetworkTraits) -> int | None:
     return math.ceil(traits.reach / traits.stride) * traits.stride + traits.stride - 1
 
 
-def _without_domain(model: _CallableModel, is_divided: Sequence[bool]) -> _CallableModel:
+def _without_domain(model: CallableModel, is_divided: Sequence[bool]) -> CallableModel:
     """Return the model without what takes its input for the whole domain along divided axes."""
     whole = model.model
     repeated = [0 if cut else n for n, cut in zip(whole.repeated, is_divided, strict=False)]
@@ -51,6 +56,12 @@ def _without_domain(model: _CallableModel, is_divided: Sequence[bool]) -> _Calla
     vars(changed).pop("function", None)  # which is cached for the other model
     vars(changed).update(model=own, takes_parts=True)
     return changed
+
+
+def mean_change(sums: Array) -> Array:
+    """Return what to subtract from the conserved channels, given all parts' `change_sums`."""
+    total, cells = sums
+    return np.asarray(total / np.where(cells > 0, cells, 1))
 
 
 class _Window(NamedTuple):
@@ -67,9 +78,10 @@ class Part:
         halo: For each axis, the cells that a call needs before and after the part's own. There are
             none beyond a wall, and none along an axis that is not divided.
         cells: For each axis, the indices in the whole grid of the cells that a call takes.
+        conserved: The channels whose integral the model keeps.
     """
 
-    def __init__(self, model: _CallableModel, grid: Sequence[int], cells: Sequence[slice]) -> None:
+    def __init__(self, model: CallableModel, grid: Sequence[int], cells: Sequence[slice]) -> None:
         if not isinstance(model.model, Supervised) or model.halo is None:
             raise DataError(
                 "part: the model's network must declare a finite reach; see billow.NetworkTraits."
@@ -82,7 +94,7 @@ class Part:
             )
         self._whole, self._traits = model.model, model.model.traits()
         self._width = model.halo
-        self._conserved = [*model.about.get("conserved", self._whole.conserved)]
+        self.conserved = [*model.about.get("conserved", self._whole.conserved)]
         self._is_gated = self._whole.network.target is GatedNet
         is_divided = [len(one) < length for one, length in zip(own, grid, strict=True)]
         self._model = _without_domain(model, is_divided)
@@ -153,16 +165,24 @@ class Part:
                 f"part: the input must have {wanted} cells, which includes the halo {self.halo}, "
                 f"after its samples and channels. Got the shape {state.shape}."
             )
-        if self._conserved and all_reduce is None:
+        if self.conserved and all_reduce is None:
             raise DataError(
                 "part: the model has `conserved` channels, whose sums span all parts. Pass "
                 "all_reduce, such as comm.allreduce."
             )
         call = functools.partial(self._model, parameters=parameters, time_s=time_s)
         output = self._joined(call, state, ())
-        if self._conserved and all_reduce is not None:
-            self._keep_integrals(output, state, all_reduce)
+        if self.conserved and all_reduce is not None:
+            output[:, self.conserved] -= mean_change(all_reduce(self.change_sums(output, state)))
         return output
+
+    def unconstrained(self, state: Array, others: Mapping[str, Array]) -> Array:
+        """Like a call, for a sample's arrays, but leave the conserved integrals to the caller."""
+
+        def call(cells: Array) -> Array:
+            return self._model.results("predict", {**others, INPUT: cells})[TARGET]
+
+        return self._joined(call, state, ())
 
     def _joined(self, call: Callable[[Array], Array], state: Array, at: Sequence[_Window]) -> Array:
         """Return the outputs of all windows that begin with these."""
@@ -172,15 +192,13 @@ class Part:
         computed, kept = ((..., *cells) for cells in zip(*at, strict=True))
         return call(state[computed])[kept]
 
-    def _keep_integrals(
-        self, output: Array, state: Array, all_reduce: Callable[[Array], Array]
-    ) -> None:
-        conserved = self._conserved
+    def change_sums(self, output: Array, state: Array) -> Array:
+        """Return the integrals of the conserved channels' change, and those of the cells' sizes."""
+        conserved = self.conserved
         own = [slice(low, -high or None) for low, high in self.halo]
         latest = latest_frame(state[..., *own], self._whole.input_frames, output.shape[1])
         change = np.subtract(output[:, conserved], latest[:, conserved], dtype=np.float64)
         weights = functools.reduce(np.multiply.outer, self._weights) * ~np.isnan(change)
         grid = tuple(range(2, change.ndim))
         sums = [np.nansum(x, axis=grid, keepdims=True) for x in (weights * change, weights)]
-        total, cells = all_reduce(np.stack(sums))
-        output[:, conserved] -= total / np.where(cells > 0, cells, 1)
+        return np.stack(sums)

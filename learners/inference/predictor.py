@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -20,8 +20,10 @@ from learners.inference.function import UnitlessOutput
 from learners.inference.loading import load_checked
 from learners.inference.methods import declared_methods
 from learners.inference.novelty import USUAL_NOVELTY, root_mean_square, standardised
+from learners.inference.rollout import input_frames
 from learners.inference.self_check import verify
 from learners.inference.surrogate import Surrogate
+from learners.inference.tilewise import scales_cells_alike
 from learners.inference.trust import load_trusted, naming_the_flag
 from learners.runtime.environment import deterministic_torch
 from workflow.data import plugins
@@ -29,12 +31,15 @@ from workflow.data.abilities.context_arrays import is_context
 from workflow.data.abilities.model_abilities import DEFAULT_CLOUD, ModelAttributes
 from workflow.data.abilities.ragged import refuse_collating
 from workflow.data.abilities.transform_abilities import Unrolls, augments, supports
-from workflow.data.arrays import stored
+from workflow.data.arrays import scratch, stored
 from workflow.data.contract.cloud_columns import CloudColumns
 from workflow.data.protocols import Transform
 from workflow.data.recipes import channel_scale
+from workflow.data.tiles import cells_of_tiles
 from workflow.data.types import Array
-from workflow.data.windows.rollout import Memory
+from workflow.data.windows.rollout import Memory, latest_frame
+from workflow.data.windows.steps import INPUT
+from workflow.data.windows.trajectories import is_lost
 from workflow.errors import CheckpointError, DataError
 from workflow.scoring.scores import vortex_score
 from workflow.state.plugin_code import TRANSFORMS, verify_definitions
@@ -195,8 +200,12 @@ class Predictor:
     def is_sound(self, arrays: Arrays, outputs: Arrays) -> bool:
         """Return whether the outputs are finite, apart from the cells that the input masks."""
         for name, output in outputs.items():
-            if np.isfinite(output).all():
+            if not stored.count_non_finite(output):
                 continue
+            if scratch.on_disk(output):  # the next state, whose samples have NaN for fill values
+                frames = input_frames(self.about) * self.masks
+                start = latest_frame(self._as_batch(arrays)[INPUT], frames, len(output))
+                return bool(frames) and not scratch.count(is_lost, output, start)
             expected = self._surrogate.with_mask(
                 name, np.zeros((1, *output.shape)), self._as_batch(arrays)
             )
@@ -222,12 +231,7 @@ class Predictor:
 
         @cache
         def seen(name: str) -> Any:
-            return self._normalised(
-                name,
-                without_fills(
-                    np.asarray(arrays[name])[None], self.contract.fill_values, self.about
-                ),
-            )
+            return self._normalised(name, np.asarray(arrays[name])[None], self.contract.fill_values)
 
         def novelty(name: str) -> float:
             known = self._rms_from_moments(name, arrays[name])
@@ -254,7 +258,8 @@ class Predictor:
             return float(Sliced()(torch.tensor(clouds), torch.tensor(seen)).mean())
         if output.shape != seen.shape[1:]:
             return None
-        return self._rms(self._normalised(name, output[None]) - seen)
+        predicted = self._normalised(name, output[None])
+        return self._rms(scratch.elementwise(np.subtract, predicted, seen))
 
     def _rms(self, array: Array) -> float:
         return root_mean_square(array, masks=self.masks)
@@ -311,8 +316,17 @@ class Predictor:
         names = [name for name in arrays if name in self._needs or is_context(name)]
         return {name: np.asarray(arrays[name])[None] for name in names}
 
-    def _normalised(self, name: str, batch: Array) -> Any:
-        return standardised(self._surrogate, name, batch, is_cloud=name == self._cloud)
+    def _normalised(self, name: str, batch: Array, fills: Sequence[float] = ()) -> Any:
+        def of(cells: Array) -> Array:
+            cells = without_fills(cells, fills, self.about)
+            return standardised(self._surrogate, name, cells, is_cloud=name == self._cloud)
+
+        if not (scratch.on_disk(batch) and scales_cells_alike(self._surrogate, name, batch.shape)):
+            return of(batch)
+        normalised = scratch.create(batch.shape, np.float32)
+        for cells in cells_of_tiles(batch.shape[2:]):
+            normalised[..., *cells] = of(batch[..., *cells])
+        return normalised
 
 
 def _only_sample(batch: Array) -> Array:

@@ -23,6 +23,7 @@ from learners.inference.part import Part, halo_of
 from learners.inference.physical import as_module
 from learners.inference.printing import describe_model
 from learners.inference.rollout import input_frames, roll_out
+from learners.inference.tilewise import predict_on_disk
 from learners.inference.trained import physical_dtype
 from learners.inference.trust import trusting
 from learners.networks import (
@@ -284,6 +285,8 @@ class Surrogate:
 
     def results(self, method: str, arrays: Any) -> dict[str, Array]:
         """Return what a method gives for inputs that were already compared with the contract."""
+        if method == "predict" and (output := predict_on_disk(self, arrays)) is not None:
+            return {TARGET: output}
         return {name: y for (_, name), y in self.function.on_arrays(arrays, [method]).items()}
 
     def rollout(

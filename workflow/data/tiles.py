@@ -6,6 +6,7 @@ particles and cells when they are read.
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -17,6 +18,7 @@ from workflow.data.types import Box, Domain, Dropped, Frame
 
 Tiles = Mapping[str, int]  # position axis -> number of tiles
 WHOLE: Tiles = {"x": 1}
+Cells = tuple[slice, ...]  # along each axis of an array
 SLAB_CELLS = 2**21
 
 
@@ -31,6 +33,18 @@ def make_slabs(domain: Domain) -> tuple[Box, ...]:
     return make_tiles(
         domain, WHOLE if count == 1 or "r" in domain.axes else {domain.axes[-1]: count}
     )
+
+
+def cells_of_tiles(grid: Sequence[int]) -> list[Cells]:
+    """Divide the grid of an array into compact tiles that are about as large as a slab."""
+    counts = [1] * len(grid)
+    while math.prod(grid) > SLAB_CELLS * math.prod(counts):
+        counts[max(range(len(grid)), key=lambda i: grid[i] / counts[i])] += 1
+    spans = (
+        [slice(length * i // count, length * (i + 1) // count) for i in range(count)]
+        for length, count in zip(grid, counts, strict=True)
+    )
+    return [*itertools.product(*spans)]
 
 
 @lru_cache(4)

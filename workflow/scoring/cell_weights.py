@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from workflow.data.abilities.transform_abilities import NamesParameters, ResamplesAxes, supports
+from workflow.data.arrays import scratch
 from workflow.data.contract import DataContract
 from workflow.data.contract.comparison import TOLERANCE
 from workflow.data.protocols import Transform
@@ -85,7 +86,7 @@ class CellWeights:
 
     def _weights(self, box: Box, arrays: Mapping[str, Array], grid: Sequence[int]) -> Array | None:
         if self.measure is not None and arrays[INPUT].shape[1:] == grid:
-            return np.asarray(np.abs(np.asarray(arrays[INPUT][self.measure[1]])))
+            return scratch.elementwise(np.abs, np.asarray(arrays[INPUT][self.measure[1]]))
         if not self.widths:
             return None
         vectors = []
@@ -98,7 +99,9 @@ class CellWeights:
             vectors = stage.resample_axes(vectors)
         if tuple(map(len, vectors)) != grid:  # a patch, whose place is unknown
             return None
-        return np.asarray(functools.reduce(np.multiply.outer, vectors))
+        weights = scratch.empty(grid, np.float64, like=[*arrays.values()])
+        leading = functools.reduce(np.multiply.outer, vectors[:-1], np.ones(()))
+        return np.multiply.outer(leading, vectors[-1], out=weights)
 
 
 def _is(dimension: Dimension, kind: str, names: re.Pattern[str]) -> bool:

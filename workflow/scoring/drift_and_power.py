@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
+from workflow.data.tiles import cells_of_tiles
 from workflow.data.types import Array
 from workflow.scoring.field_scores import ROUNDING
 
@@ -23,13 +25,15 @@ LEGEND = (
 
 def integral_drift(prediction: Array, truth: Array, weights: Array | None) -> Array:
     """Return |integral of the error| / integral of |truth| over the valid cells, by channel."""
-    sizes = np.nan_to_num(1.0 if weights is None else weights)
-    sums = []
-    for own, true in zip(prediction, truth, strict=True):  # which bounds the memory
+    all_sizes = np.broadcast_to(1.0 if weights is None else weights, truth.shape[1:])
+    sums = np.zeros((len(truth), 2))
+    for channel, cells in itertools.product(range(len(truth)), cells_of_tiles(truth.shape[1:])):
+        own, true = prediction[channel][cells], truth[channel][cells]
+        sizes = np.nan_to_num(all_sizes[cells])
         total = functools.partial(np.sum, where=~np.isnan(true))
         error = total((own.astype(np.float64) - true) * sizes)
-        sums.append([abs(error), total(np.abs(true, dtype=np.float64) * sizes)])
-    error, magnitude = np.transpose(sums)
+        sums[channel] += error, total(np.abs(true, dtype=np.float64) * sizes)
+    error, magnitude = np.abs(sums.T)
     return np.where(magnitude > 0, np.where(np.isnan(error), np.inf, error) / magnitude, np.nan)
 
 
@@ -88,10 +92,12 @@ class DriftAndPower:
         self._drifts.append(integral_drift(prediction, truth, weights))
         if self._periodic is not None:
             periodic = np.resize(self._periodic, truth.ndim - 1).tolist()
-            valid = ~np.isnan(truth)
-            self._powers.append(
-                np.stack([band_power(f, valid, periodic) for f in (prediction, truth)])
-            )
+            grid = truth.shape[1:]
+            for cells in cells_of_tiles(grid):  # the spectra of a large grid's tiles are summed
+                pair = prediction[:, *cells], truth[:, *cells]
+                wraps = np.logical_and(periodic, np.equal(pair[1].shape[1:], grid)).tolist()
+                valid = ~np.isnan(pair[1])
+                self._powers.append(np.stack([band_power(f, valid, wraps) for f in pair]))
 
     @np.errstate(all="ignore")
     def results(self, channels: Sequence[str]) -> dict[str, Any]:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from workflow.data.arrays import scratch
 from workflow.data.types import Array
 from workflow.scoring.scores import crps
 
@@ -54,14 +55,16 @@ class TrueField:
         self._shape = truth.shape
         self._channels = len(truth) if truth.ndim > 1 else 1
         levels = truth.shape[1] if cells.by_level else 1
-        self._rows = truth.reshape(self._channels * levels, -1)
+        self._rows = scratch.contiguous(truth).reshape(self._channels * levels, -1)
         step = max(1, BLOCK // len(self._rows))
         self._blocks = [slice(i, i + step) for i in range(0, self._rows.shape[1], step)]
         self._sizes = None  # of the cells in each level
         if cells.weights is not None:
             grid = truth.shape[1:] or truth.shape
-            self._sizes = np.nan_to_num(np.broadcast_to(cells.weights, grid)).reshape(levels, -1)
-        self._has_weights = cells.weights is not None or bool(np.isnan(truth).any())
+            self._sizes = scratch.empty(grid, cells.weights.dtype, like=[truth])
+            self._sizes[...] = scratch.elementwise(np.nan_to_num, cells.weights)
+            self._sizes = self._sizes.reshape(levels, -1)
+        self._has_weights = cells.weights is not None or bool(scratch.count(np.isnan, truth))
         self._totals = np.full(len(self._rows), float(self._rows.shape[1]))
         if self._has_weights:
             totals = np.sum([self._weights(block).sum(axis=1) for block in self._blocks], axis=0)
@@ -83,7 +86,7 @@ class TrueField:
         It divides by the spread of the whole field, so that a quiet block has no huge error.
         """
         truth = self._rows.reshape(self._shape)[block]
-        if np.isnan(truth).all():
+        if scratch.count(np.isnan, truth) == truth.size:
             return None
         weights = self.cells.weights
         if weights is not None:
@@ -122,7 +125,9 @@ class TrueField:
         return self._rows[:, block].astype(np.float64)
 
     def _errors_of(self, prediction: Array) -> ByBlock:
-        rows = prediction.reshape(self._rows.shape)
+        rows = prediction
+        if rows.shape != self._rows.shape:
+            rows = scratch.contiguous(prediction).reshape(self._rows.shape)
         return lambda block: rows[:, block] - self._truth(block)
 
     def _weights(self, block: slice) -> Array:

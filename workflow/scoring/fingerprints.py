@@ -8,6 +8,7 @@ import google_crc32c
 import numpy as np
 from blake3 import blake3
 
+from workflow.data.arrays import scratch
 from workflow.data.types import Array
 
 VALUES = 2048  # of a large array that are hashed, together with a faster checksum of all
@@ -37,7 +38,7 @@ def fingerprint(
         varies = varies or values != values[: flat.itemsize] * (len(values) // flat.itemsize)
         if step > 1:
             hashed.update(google_crc32c.value(flat).to_bytes(4))
-            varies = varies or bool((flat != flat[0]).any())
+            varies = varies or bool(scratch.count(np.not_equal, flat, flat[:1]))
     of_numbers = google_crc32c.value(np.array(numbers, np.float32).tobytes()) << 32
     return int.from_bytes(hashed.digest(8), "little") ^ of_numbers if varies else UNKNOWN
 

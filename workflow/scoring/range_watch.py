@@ -7,6 +7,7 @@ from collections.abc import Hashable
 
 import numpy as np
 
+from workflow.data.arrays import scratch
 from workflow.data.types import Array
 
 OUTWARD = np.array([[-1.0], [1.0]])  # the direction in which the lowest and highest values leave
@@ -44,8 +45,8 @@ class RangeWatch:
     def add_prediction(self, step: int, fields: Array, starts: Array) -> None:
         """Take a step (rollouts, channels, *grid). Cells count if they were valid at the start."""
         counted = fields
-        if np.isnan(starts).any() or np.isnan(fields).any():
-            counted = np.where(np.isnan(starts), np.nan, np.where(np.isnan(fields), np.inf, fields))
+        if scratch.count(np.isnan, starts) or scratch.count(np.isnan, fields):
+            counted = scratch.elementwise(_counted, fields, starts)
         extremes = _extremes(counted.swapaxes(0, 1))
         self._predicted[step] = _spanning(extremes, self._predicted.get(step))
 
@@ -111,8 +112,12 @@ def _final_rates(by_position: dict[int, Array]) -> Array:
     return np.asarray((np.log1p(moves / np.maximum(widths[:-1], moves / 10)) / steps).min(axis=0))
 
 
+def _counted(fields: Array, starts: Array) -> Array:
+    return np.where(np.isnan(starts), np.nan, np.where(np.isnan(fields), np.inf, fields))
+
+
 def _extremes(field: Array) -> Array:
-    rows = field.reshape(len(field), -1)
+    rows = scratch.contiguous(field).reshape(len(field), -1)
     return np.array([np.fmin.reduce(rows, axis=1), np.fmax.reduce(rows, axis=1)], np.float64)
 
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.arrays import scratch
 from workflow.data.types import Array
 from workflow.data.windows.rollout import Rollout, latest_frame, masked_like
 from workflow.data.windows.steps import INPUT, POSITIONS
@@ -261,12 +262,10 @@ class RolloutEvaluator:
                 for state, rollout in zip(states, rollouts, strict=True)
             ]
             outputs = self._predict_or_nan(batch, states[0].truth)
-            starts = np.concatenate([rollout.start for rollout in rollouts])
+            starts = scratch.concatenate([rollout.start for rollout in rollouts])
             self._watch.add_prediction(step, outputs, starts)
             if self._watch.is_outside(step):
-                changes = np.nan_to_num(abs(outputs - starts)).reshape(len(batch), -1)
-                worst = changes.max(axis=1).argmax()
-                if any(map(is_rougher, masked_like(starts, outputs)[worst], starts[worst])):
+                if not scratch.on_disk(outputs) and _has_roughened(outputs, starts):
                     symptoms.add(Symptom.ROUGHNESS)
                 return step
             for rollout, output in zip(rollouts, outputs, strict=True):
@@ -292,7 +291,7 @@ class RolloutEvaluator:
         if self._is_large or math.prod(last.truth.shape[1:]) >= SPREAD_CELLS:
             regions = iter(()) if self._is_mesh else errors_by_region(last.field, last.draws)
             self._longest.add(last.steps, last.error, regions)
-        if last.error >= ACCURATE:
+        if last.error >= ACCURATE and not scratch.on_disk(last.truth):  # only a run gives advice
             self._examined += 1
             self._symptoms.update(symptoms_of(last.draws[0], last.truth))
 
@@ -305,7 +304,9 @@ class RolloutEvaluator:
             return self._predict(batch, like)
         except Exception as e:
             self._notes.append(f"The model failed on its own output: {describe_error(e)[:200]}")
-            return np.full((len(batch), *like.shape), math.nan, np.float32)
+            failed = scratch.empty((len(batch), *like.shape), np.float32, like=[like])
+            failed.fill(math.nan)
+            return failed
 
 
 class _Forcing:
@@ -326,13 +327,20 @@ class _Forcing:
     def add(self, given: Arrays, trajectory: Hashable, position: int) -> None:
         checksum = 0
         for array in given.values():
-            checksum = zlib.crc32(array.tobytes(), checksum)
+            checksum = zlib.crc32(np.ascontiguousarray(array).data, checksum)
         if trajectory in self.latest:
             earlier, earlier_checksum = self.latest[trajectory]
             self._changes |= checksum != earlier_checksum
             self._has_evidence |= self._unforced or position == earlier + 1
         self._has_evidence |= not any(array.size for array in given.values())
         self.latest[trajectory] = position, checksum
+
+
+def _has_roughened(outputs: Array, starts: Array) -> bool:
+    """Examine the rollout that has changed most."""
+    changes = np.nan_to_num(abs(outputs - starts)).reshape(len(outputs), -1)
+    worst = changes.max(axis=1).argmax()
+    return any(map(is_rougher, masked_like(starts, outputs)[worst], starts[worst]))
 
 
 def _affordable(work: float, count: int, length: int, cells: int) -> tuple[int, int]:
@@ -361,7 +369,7 @@ def further_starts(steps: Sequence[PlacedStep]) -> list[tuple[Hashable, int]]:
 def _advanced(inputs: Array, frame: Array, history: int) -> Array:
     """Return the input that follows a true frame, if the given channels stay the same."""
     end = history * len(frame)
-    return np.concatenate([inputs[len(frame) : end], frame, inputs[end:]])
+    return scratch.concatenate([inputs[len(frame) : end], frame, inputs[end:]])
 
 
 def _describe_sign(negative: tuple[int, int, float] | None, channels: Sequence[str]) -> list[str]:

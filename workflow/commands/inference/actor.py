@@ -16,7 +16,7 @@ from workflow.commands.inference.changes import Change, ChangeCodec
 from workflow.commands.inference.memory_states import MemoryStates
 from workflow.data.abilities.context_arrays import without_context
 from workflow.data.abilities.model_abilities import given_fields
-from workflow.data.arrays import stored
+from workflow.data.arrays import scratch, stored
 from workflow.data.protocols import Transform
 from workflow.data.types import Array, DropKind, Dropped, Frame, Sample
 from workflow.data.windows import Instant, OutputPeriod, TimeWindows
@@ -273,9 +273,12 @@ def _same(first: Any, second: Any) -> bool:
     if stored.is_stored(first) and stored.is_stored(second) and first.starts == second.starts:
         pairs = zip(first.pieces, second.pieces, strict=True)
         return all(a.id == b.id or _same(*stored.fetch([a, b]).values()) for a, b in pairs)
-    first, second = np.asarray(first), np.asarray(second)
-    equal = first == second
-    return bool(equal.all() or (equal | (np.isnan(first) & np.isnan(second))).all())
+    return not scratch.count(_differs, np.asarray(first), np.asarray(second))
+
+
+def _differs(first: Array, second: Array) -> Array:
+    unequal = np.asarray(first != second)
+    return unequal & ~(np.isnan(first) & np.isnan(second)) if unequal.any() else unequal
 
 
 def _state_bytes(chain: Sequence[Transform], sample: Sample) -> int:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.arrays import scratch
 from workflow.data.types import Array
 
 
@@ -41,6 +42,9 @@ class ChangeCodec:
         """Return the arrays that were encoded. They must not be modified."""
         arrays = {}
         for name, (values, mask) in changes.items():
+            if scratch.on_disk(values):
+                arrays[name] = values
+                continue
             arrays[name] = array = np.array(values if mask is None else self._last[name], order="C")
             if mask is not None:
                 array.reshape(-1)[np.unpackbits(mask, count=array.size).view(bool)] = values
@@ -49,6 +53,8 @@ class ChangeCodec:
 
 
 def _change(before: Array | None, now: Array) -> Change:
+    if scratch.on_disk(now):
+        return Change(now)
     if before is None or (before.shape, before.dtype) != (now.shape, now.dtype):
         return Change(now)
     bits, flat = f"{'u' if now.itemsize <= 8 else 'V'}{now.itemsize}", now.ravel()

@@ -9,6 +9,7 @@ import numpy as np
 
 from workflow.commands.inference.actor import BoxResult
 from workflow.commands.inference.source import Work
+from workflow.data.arrays import scratch
 from workflow.data.types import Array
 
 FORMAT = "billow predictions 1"
@@ -66,7 +67,7 @@ def _stack(samples: Sequence[Any]) -> Array:
     integer = any(row.dtype.kind == "i" for row in given.values())
     double = any(row.ndim and row.dtype == np.float64 for row in given.values())
     padding = np.int64(-1) if integer else np.float64("nan") if double else np.float32("nan")
-    stacked = np.empty((len(samples), *shape), padding.dtype)
+    stacked = scratch.empty((len(samples), *shape), padding.dtype, like=[*given.values()])
     stacked[[i not in given or given[i].shape != shape for i in range(len(samples))]] = padding
     for i, row in given.items():
         stacked[i, ...][tuple(map(slice, row.shape))] = row

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from workflow.data.arrays import scans
+from workflow.data.arrays import scans, scratch
 from workflow.data.arrays.scans import BLOCK as BLOCK
 
 Array = NDArray[Any]
@@ -160,7 +160,7 @@ class StoredArray:
         if len(self.pieces) == 1 and not copy:
             whole = values[self.pieces[0].id]
         else:
-            whole = np.concatenate([values[piece.id].reshape(-1) for piece in self.pieces])
+            whole = scratch.concatenate([values[piece.id].reshape(-1) for piece in self.pieces])
         return np.asarray(whole.reshape(self.shape), dtype)
 
 
@@ -214,6 +214,13 @@ def fetch(pieces: Iterable[Piece]) -> dict[str, Array]:
     }
 
 
+def local_values(array: Array | StoredArray) -> list[Array]:
+    """Return an ordinary array, or those pieces of a stored one that this process has made."""
+    if not isinstance(array, StoredArray):
+        return [array]
+    return [*fetch(one for one in array.pieces if isinstance(one.source, LocalSource)).values()]
+
+
 def fetched(arrays: Mapping[str, Array]) -> dict[str, Array]:
     """Return ordinary arrays in place of stored ones."""
     return {name: np.asarray(array) for name, array in arrays.items()}
@@ -238,14 +245,14 @@ def in_memory(array: Array | StoredArray, *, measured: bool = False, name: str =
 def concatenate(arrays: Sequence[Array]) -> Array:
     """Join arrays along their first axis. The result is stored if any of them is."""
     if not any(map(is_stored, arrays)):
-        return np.concatenate(arrays)
+        return scratch.concatenate(arrays)
     return _joined(arrays, (sum(map(len, arrays)), *arrays[0].shape[1:]))
 
 
 def stack(arrays: Sequence[Array]) -> Array:
     """Stack arrays along a new first axis. The result is stored if any of them is."""
     if not any(map(is_stored, arrays)):
-        return np.stack(arrays)
+        return scratch.stack(arrays)
     return _joined(arrays, (len(arrays), *arrays[0].shape))
 
 
@@ -275,7 +282,7 @@ def count_non_finite(array: Array | StoredArray) -> int:
     """Return the number of NaN and infinite values, without fetching a stored array."""
     if isinstance(array, StoredArray):
         return sum(piece.non_finite for piece in array.pieces)
-    return array.size - int(np.count_nonzero(np.isfinite(array)))
+    return array.size - scratch.count(np.isfinite, array)
 
 
 def channel_moments(array: Array | StoredArray) -> NDArray[np.float64]:

@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
+from workflow.data.arrays import scratch
 from workflow.data.types import Array
 
 ArrayOrTensor = TypeVar("ArrayOrTensor", bound=Any)
@@ -33,8 +34,20 @@ def latest_frame(inputs: ArrayOrTensor, history: int, channels: int) -> ArrayOrT
 def masked_like(reference: Array, array: Array) -> Array:
     """Return `array` with NaN in the invalid (NaN) cells of `reference`."""
     xp = library_of(array)
-    invalid = xp.isnan(reference)
-    return array if xp is np and not invalid.any() else xp.where(invalid, np.nan, array)
+
+    def masked(reference: Array, array: Array) -> Any:
+        return xp.where(xp.isnan(reference), np.nan, array)
+
+    if xp is not np:
+        return masked(reference, array)  # type: ignore[no-any-return]
+    is_valid = not scratch.count(np.isnan, reference)
+    return array if is_valid else scratch.elementwise(masked, reference, array)
+
+
+def _join_channels(parts: list[Array]) -> Array:
+    xp = library_of(parts[0])
+    joined: Array = (scratch if xp is np else xp).concatenate(parts, axis=1)
+    return joined
 
 
 class Memory(Protocol):
@@ -65,7 +78,6 @@ class Rollout:
     """
 
     def __init__(self, frames: Array, history: int, memory: Memory | None = None) -> None:
-        self._xp = library_of(frames)
         self._memory = memory
         self._frames = memory.start(frames) if memory else frames
         self._channels = frames.shape[1] // history
@@ -74,17 +86,15 @@ class Rollout:
 
     def next_input(self, *given: Array) -> Array:
         """Return the frames, followed by any channels that are given for the next step."""
-        inputs: Array = self._xp.concatenate([self._frames, *given], axis=1)
-        return inputs
+        return _join_channels([self._frames, *given])
 
     def advance(self, output: Array) -> None:
         """Replace the oldest frame by an output, which has the shape of `start`."""
-        xp = self._xp
         newest = masked_like(self.start, output)
         if self._memory:
             self._frames = self._memory.advance(self._frames, newest)
         elif self._frames.shape[1] == self._channels:  # saves a copy
             self._frames = newest
         else:
-            self._frames = xp.concatenate([self._frames[:, self._channels :], newest], axis=1)
+            self._frames = _join_channels([self._frames[:, self._channels :], newest])
         self.steps += 1

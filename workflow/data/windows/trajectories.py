@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from workflow.data.arrays import scratch
 from workflow.data.arrays.stored import fetched
 from workflow.data.types import Array, Sample
 from workflow.data.windows.period import ANY_INTERVAL, Instant, ModelStep
@@ -153,19 +154,24 @@ class SampleRollout:
     def step(self, predict: Predict) -> None:
         """Take one step with the latest given inputs. A diverged model is not called again."""
         if not self._has_diverged:
-            given = self._given[INPUT][None].repeat(len(self.prediction), axis=0)
+            given = self._given[INPUT]
+            given = np.broadcast_to(given, (len(self.prediction), *given.shape))
             inputs = self.rollout.next_input(given)
-            self.prediction = np.stack([predict({**self._given, INPUT: x}) for x in inputs])
+            self.prediction = scratch.stack([predict({**self._given, INPUT: x}) for x in inputs])
         self._advance()
         self.position += 1
 
     def _advance(self) -> None:
-        is_sound = np.isfinite(self.prediction) | np.isnan(self.rollout.start)
-        self._has_diverged |= not is_sound.all()
+        self._has_diverged |= bool(scratch.count(is_lost, self.prediction, self.rollout.start))
         self.rollout.advance(self.prediction)
 
     def _without_frames(self, inputs: Arrays) -> Arrays:
         return {**inputs, INPUT: inputs[INPUT][self._end :]}
+
+
+def is_lost(prediction: Array, start: Array) -> Array:
+    """Return which cells are not finite, although they were valid at the start."""
+    return np.asarray(~(np.isfinite(prediction) | np.isnan(start)))
 
 
 def _between(first: Array, second: Array, weight: float) -> Array:

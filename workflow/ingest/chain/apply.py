@@ -34,7 +34,7 @@ from workflow.data.abilities.transform_abilities import (
     StacksFrames,
     supports,
 )
-from workflow.data.arrays import stored
+from workflow.data.arrays import scratch, stored
 from workflow.data.protocols import Normaliser, Transform
 from workflow.data.recipes import by_channel
 from workflow.data.types import Array, Dropped, Frame, Sample
@@ -163,7 +163,7 @@ def stacked(
         for name, array in window.stack(prepared).items():
             # An earlier stage may reuse its memory for the next box.
             lasts = not _is_view_of(array, staged) or (borrow and _is_view_of(array, frame))
-            arrays[name] = array if lasts else array.copy()
+            arrays[name] = array if lasts else scratch.copy(array)
         return replace(prepared, arrays=arrays, member=frame.member, fingerprint=known)
 
     return _guarded(window, prepared, stack)
@@ -315,9 +315,8 @@ def _copy_needed(
     needed = set(output_shapes(chain))
     for stage in later:
         needed.update(stage.needs(), abilities.optional_records(stage))
-    return {
-        path: np.array(array) for path, array in frame.arrays.items() if is_available(path, needed)
-    }
+    paths = (path for path in frame.arrays if is_available(path, needed))
+    return {path: scratch.copy(np.asarray(frame.arrays[path])) for path in paths}
 
 
 # ---------------------------------------------------------------- samples
@@ -349,7 +348,8 @@ def _to_sample(
         array = result.arrays[name]
         if not stored.is_stored(array):
             dtype = _sample_dtype(array, is_field=name in fields, keeps_integers=keeps_integers)
-            array = array.astype(dtype, copy=not (borrow and _is_view_of(array, original)))
+            if array.dtype != dtype or not (borrow and _is_view_of(array, original)):
+                array = scratch.copy(array, dtype)
         arrays[name] = array
         if not shapes_match(array.shape, shape):
             reason = f"'{name}': expected shape {shape}, got {array.shape}"
@@ -387,4 +387,5 @@ def _has_valid_cells(array: Array, axes: int) -> bool:
     if stored.is_stored(array):
         return True
     grid = tuple(range(max(1, array.ndim - axes), array.ndim))
-    return not (np.isinf(array).any() or np.isnan(array).all(axis=grid).any())
+    is_invalid = scratch.elementwise(np.isnan, array)
+    return not (scratch.count(np.isinf, array) or is_invalid.all(axis=grid).any())

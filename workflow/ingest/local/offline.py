@@ -31,6 +31,7 @@ from workflow.errors import ConfigError, DataError, IterationSkipped, StreamBrok
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.transform_actor import merge_iteration
 from workflow.ingest.intervals import OutputIntervals
+from workflow.ingest.local.spooling import read_to_disk
 from workflow.ingest.secondary_records import SecondaryOutput
 from workflow.streams.files.series import detect_contact_engine, detect_engine, series_exists
 from workflow.streams.join import Join, PolledInput
@@ -85,12 +86,14 @@ class Selection:
         tiles: Replace the writer's boxes.
         max_boxes: Read only so many boxes, which are spread over the domain.
         draw: Chooses the particles to read; by default all.
+        to_disk: Whether the only tile of a large grid is read into temporary files.
     """
 
     chain: Sequence[Transform]
     tiles: Tiles | None = None
     max_boxes: int | None = None
     draw: Draw | None = None
+    to_disk: bool = False
 
     def copy(self, arrival: Arrival, intervals: OutputIntervals | None = None) -> Iteration:
         """Copy the selected data of an open iteration, and release it."""
@@ -105,7 +108,8 @@ class Selection:
                     boxes[i] for i in np.linspace(0, len(boxes) - 1, self.max_boxes, dtype=int)
                 ]
             records = chains.offered_records(self.chain, arrival.offers())
-            frames = intervals.stamp(arrival.read(boxes, records, self.draw))
+            large = read_to_disk(arrival, boxes[0], records) if self.to_disk and boxes else None
+            frames = intervals.stamp([large] if large else arrival.read(boxes, records, self.draw))
         finally:
             arrival.release()
         return Iteration(

@@ -96,7 +96,8 @@ def read_simulations(
     declared, contract = trained.source.layout, contract or DataContract()
     declared = declared and declared.expecting(contract)
     is_whole = learns_whole_domain(chain, trained.replay.augment)
-    selection = Selection(chain, WHOLE if is_whole else trained.source.tiles)
+    tiles = WHOLE if is_whole else trained.source.tiles
+    selection = Selection(chain, tiles, to_disk=tiles == WHOLE)
     names = (f"{name}-{number}" for number in itertools.count())
     live = wait_s is not None
     ensemble = trained.source.ensemble

@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from workflow.data.arrays import scratch
 from workflow.data.types import Array, Frame, Missed, Series
 from workflow.errors import BillowError, StreamBroken
 from workflow.streams.openpmd.schema import Encoding, Layout
@@ -83,8 +84,10 @@ class WriterService(Service):
         self._writer.put_layout(layout)
         return self._report()
 
-    def put_arrays(self, arrays: Mapping[str, Array]) -> WriterReport:
-        self._writer.put_arrays(arrays)
+    def put_arrays(
+        self, arrays: Mapping[str, Array], on_disk: Mapping[str, scratch.Reference]
+    ) -> WriterReport:
+        self._writer.put_arrays({**arrays, **{name: one.open() for name, one in on_disk.items()}})
         return self._report()
 
     def admit_readers(self) -> WriterReport:
@@ -132,6 +135,7 @@ class ProxyWriter:
         self._while_waiting = while_waiting
         self._lock = threading.RLock()  # held during a call
         self._unanswered = False  # whether the helper owes a reply
+        self._lent: list[Array] = []  # on disk, which the helper may still have to open
         self._closed = False
         self.is_open = False
         self._stats: Mapping[str, float] = {}
@@ -169,7 +173,10 @@ class ProxyWriter:
 
     def put_arrays(self, arrays: Mapping[str, Array]) -> None:
         """Publish one step without openPMD metadata; see `AdiosWriter.put_arrays`."""
-        self._call(WriterService.put_arrays, arrays)
+        on_disk = {n: scratch.Reference.to(a) for n, a in arrays.items() if scratch.on_disk(a)}
+        others = {name: array for name, array in arrays.items() if name not in on_disk}
+        self._call(WriterService.put_arrays, others, on_disk)
+        self._lent = [arrays[name] for name in on_disk]
 
     def prepare(self, frames: Sequence[Frame]) -> SharedMemoryBuffer:
         """Copy an iteration for `put_prepared` or `withdraw`, even during another thread's call."""

@@ -14,9 +14,10 @@ import numpy as np
 
 from workflow.config.loader import Config
 from workflow.data.abilities.context_arrays import without_context
-from workflow.data.arrays import stored
+from workflow.data.arrays import scratch, stored
 from workflow.data.contract import DataContract, differences
 from workflow.data.protocols import Transform
+from workflow.data.tiles import Tiles, make_tiles
 from workflow.data.types import Dropped, Frame, Member, Sample
 from workflow.data.windows import Instant, ModelStep
 from workflow.errors import BillowError, ConfigError
@@ -160,7 +161,8 @@ class FixedSet:
                 if self._keeps_whole and not self._contracts:  # of the first series
                     spacing = sample_spacing((), pipeline.windows, pipeline.contract)
                     self._whole.spacing = partial(replace, spacing)
-                    self._whole.offer([replace(sample, member=self._member(sample))])
+                    kept = _middle_tile(sample, self._config.source.tiles)
+                    self._whole.offer([replace(kept, member=self._member(sample))])
                 yield replace(self._cut(sample), member=self._member(sample))
             self._contracts.append((pipeline.contract, ContractCheck((), where=f"{where}: ")))
 
@@ -187,6 +189,18 @@ class FixedSet:
             chains.is_ragged(self._chain) or chains.has_mesh(self._chain)
         ):
             raise ConfigError(f"{KEY} needs samples of one shape, got {shapes[0]} and {other}.")
+
+
+def _middle_tile(sample: Sample, tiles: Tiles | None) -> Sample:
+    """Return one of a run's tiles, if a sample of the whole domain is too large for memory."""
+    large = {name for name, array in sample.arrays.items() if scratch.on_disk(array)}
+    if not (large and tiles):
+        return sample
+    boxes = make_tiles(sample.box.domain, tiles)
+    box = next(one for one in boxes if all(place == n // 2 for _, place, n in one.tile))
+    cells = [slice(*box.spans[axis][:2]) for axis in box.axes[::-1]]
+    cut = {name: np.array(sample.arrays[name][..., *cells]) for name in large}
+    return replace(sample, box=box, arrays={**sample.arrays, **cut})
 
 
 def _in_store(sample: Sample, executor: Executor) -> Sample:
