@@ -1,5 +1,5 @@
-# Everything from a bare machine that has Python 3.11 or later: `make run`, `make test`.
-PYTHON ?= python3
+# Everything from a bare machine that has Python 3.14: `make run`, `make test`.
+PYTHON ?= python$(file < .python-version)
 BIN = .venv/bin
 CONFIG ?= configs/first-run.yaml
 # Number of test processes. Use at most one per core: most tests start further processes.

@@ -19,7 +19,8 @@ def main() -> int:
     from workflow.commands.cli.app import main as command_line
 
     code = command_line()
-    gc.freeze()  # or Python collects PyTorch's objects several times while it exits
+    if "triton" not in sys.modules:  # which would list its frozen objects as leaks
+        gc.freeze()  # or Python collects PyTorch's objects several times while it exits
     return code
 
 

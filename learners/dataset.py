@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -25,8 +25,6 @@ from workflow.data.types import Array, Key
 from workflow.errors import CheckpointError, ConfigError, DataError, RunFailed
 from workflow.system.messages import Arrays, Channel
 from workflow.system.process.stop_listener import StopListener
-
-T = TypeVar("T")
 
 STATE_FORMAT = 1
 POSITION = {"checkpoint": str, "token": str, "position": int}  # the entries that the server reads
@@ -410,7 +408,7 @@ def rank_and_size() -> tuple[int, int]:
     return 0, 1
 
 
-def on_all_ranks(function: Callable[[], T]) -> list[T]:
+def on_all_ranks[T](function: Callable[[], T]) -> list[T]:
     """Return each rank's result. If the function fails on one rank, all of them raise."""
     if not _distributed():
         return [function()]

@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -41,7 +41,6 @@ from workflow.streams.global_state import numpy_state
 _IN_BLOCK = ContextVar("in_block", default=False)
 MAX_PARAMETERS = 2**31
 
-T = TypeVar("T")
 Device = torch.device | str | None
 
 
@@ -270,7 +269,7 @@ def for_inference(network: nn.Module) -> nn.Module:
     return network
 
 
-def infer(compute: Callable[[], T]) -> T:
+def infer[T](compute: Callable[[], T]) -> T:
     """Call a function without autograd, or with it if the function takes derivatives itself."""
     try:
         with torch.no_grad():

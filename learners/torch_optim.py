@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -16,7 +15,7 @@ from learners.optimizers import SGD, Adam, clip_by_norm, parameter_groups
 from learners.protocols import FollowsSteps, Optimizer
 from workflow.data import plugins
 from workflow.data.abilities.model_abilities import supports
-from workflow.data.plugins import Call
+from workflow.data.plugins import Call, signature_of
 from workflow.errors import ConfigError
 
 UNSUPPORTED = {
@@ -176,7 +175,7 @@ def _scheduler(call: Call, optimizer: Any) -> Any:
     scheduler = call(optimizer)
     if not callable(getattr(scheduler, "step", None)):
         raise ConfigError(f"'{call.use}' must give a scheduler, got {type(scheduler).__name__}.")
-    inspect.signature(scheduler.step).bind()
+    signature_of(scheduler.step).bind()
     return scheduler
 
 

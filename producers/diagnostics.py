@@ -85,8 +85,8 @@ def assemble(frames: Sequence[Frame], path: str) -> Array:
     Raises:
         DataError: The component or its unit is missing, or the boxes leave a hole or contain NaN.
     """
-    first = np.min([frame.box.offset for frame in frames], axis=0)
-    last = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
+    first: Array = np.min([frame.box.offset for frame in frames], axis=0)
+    last: Array = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
     whole = np.full(tuple((last - first)[::-1]), np.nan)
     for frame in frames:
         if path not in frame.arrays:
@@ -172,8 +172,8 @@ def grid_positions(frame: Frame, species: str) -> Array:
 
 def density(frames: Sequence[Frame], series: Series, species: str) -> Array:
     """Return the number density [1/m^3] over the boxes, (y, x), averaged over z."""
-    first = np.min([frame.box.offset for frame in frames], axis=0)
-    last = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
+    first: Array = np.min([frame.box.offset for frame in frames], axis=0)
+    last: Array = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
     extent = last - first
     nx, ny = int(extent[0]), int(extent[1])
     total = np.zeros(nx * ny)

@@ -216,8 +216,8 @@ class PlasmaSurvey:
 
 def relative_density(frames: Sequence[Frame], species: str) -> tuple[Array, tuple[int, int]]:
     """Return the z-averaged density per pixel over its mean, (y, x), and the cells (ny, nx)."""
-    first = np.min([frame.box.offset for frame in frames], axis=0)
-    last = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
+    first: Array = np.min([frame.box.offset for frame in frames], axis=0)
+    last: Array = np.max([np.add(frame.box.offset, frame.box.extent) for frame in frames], axis=0)
     nx, ny = (int(n) for n in (last - first)[:2])
     across, up = _bins(nx), _bins(ny)
     total = np.zeros((up[-1] + 1) * (across[-1] + 1))

@@ -41,6 +41,10 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "no_forks: needs new interpreters, even with --forks")
 
 
+def pytest_unconfigure() -> None:
+    gc.unfreeze()  # or Triton lists its objects as leaks
+
+
 def pytest_collection_finish() -> None:
     gc.freeze()  # later garbage collections need not scan PyTorch and the other imported modules
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 from scipy import sparse
@@ -26,8 +26,6 @@ from workflow.errors import ConfigError, DataError
 
 KEPT_INDICES = 4  # one for each connectivity
 KEPT_LENGTHS = 2**16  # a moving mesh has one for each sample
-
-T = TypeVar("T")
 
 
 class Subgraph(NamedTuple):
@@ -154,7 +152,7 @@ def _identity(array: Array | stored.StoredArray) -> str:
     return digest_of({"": array})
 
 
-def _cached(cache: dict[str, T], key: str, compute: Callable[[], T], limit: int) -> T:
+def _cached[T](cache: dict[str, T], key: str, compute: Callable[[], T], limit: int) -> T:
     """Look up or compute a value, and keep the most recently used ones."""
     cache[key] = cache.pop(key) if key in cache else compute()
     if len(cache) > limit:

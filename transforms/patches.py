@@ -148,8 +148,8 @@ class DomainPatch(Patch):
             firsts = [a.inside(cell - a.side // 2) for a, cell in zip(axes, centre, strict=True)]
         walled = [i for i, axis in enumerate(axes) if axis.at_walls()]
         if walled and self.wall_share and rng.random() < self.wall_share:
-            chosen = rng.choice(walled)
-            firsts[chosen] = rng.choice(axes[chosen].at_walls())
+            chosen = int(rng.choice(walled))
+            firsts[chosen] = int(rng.choice(axes[chosen].at_walls()))
         return firsts
 
     def _active_cell(

@@ -6,17 +6,15 @@ import secrets
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from typing import TypeVar
 
 from learners.peers.transport import Transport
 from learners.peers.worker import make_transport
 from workflow.averaging.schemes import GroupSpec
 
-Member = TypeVar("Member")
-Result = TypeVar("Result")
 
-
-def together(work: Callable[[Member], Result], members: Sequence[Member]) -> list[Result]:
+def together[Member, Result](
+    work: Callable[[Member], Result], members: Sequence[Member]
+) -> list[Result]:
     """Call `work` for all members concurrently."""
     with ThreadPoolExecutor(len(members)) as threads:
         return list(threads.map(work, members))

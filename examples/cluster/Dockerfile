@@ -5,7 +5,8 @@
 #     apptainer build billow.sif docker-daemon://billow:latest
 #
 # The tests run its two installing commands with PyTorch for CPUs, and train in the result with
-# Apptainer. UNTESTED: Docker, this base image, PyTorch for GPUs, and Kubernetes.
+# Apptainer. UNTESTED: these packages for Python 3.14, Docker, this base image, PyTorch for GPUs,
+# and Kubernetes.
 FROM mambaorg/micromamba:2
 USER root
 ENTRYPOINT []
@@ -15,7 +16,7 @@ ARG PYTORCH=pytorch-gpu
 ARG CONDA_OVERRIDE_CUDA=12.9
 # This ADIOS2 has UCX, unlike the wheel. KubeRay's health checks call wget.
 RUN micromamba create --yes --quiet --prefix /opt/billow --channel conda-forge \
-    python=3.12 uv wget "$PYTORCH" 'adios2=2.12.1=mpi_openmpi*'
+    python=3.14 uv wget "$PYTORCH" 'adios2=2.12.1=mpi_openmpi*'
 
 WORKDIR /wheel
 COPY billow-*.whl ./

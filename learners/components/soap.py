@@ -99,13 +99,14 @@ class Soap(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a state, which stays in float32 for weights of a lower precision."""
-        super().load_state_dict(state_dict)
+        super().load_state_dict({**state_dict, "state": {}})
         numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
         parameters = [p for group in self.param_groups for p in group["params"]]
         for number, parameter in zip(numbers, parameters, strict=True):
             for key, value in state_dict["state"].get(number, {}).items():
                 if key != "step":
-                    self.state[parameter][key] = value.to(parameter.device, _state_type(parameter))
+                    value = value.to(parameter.device, _state_type(parameter))
+                self.state[parameter][key] = value
 
     def _batches(self, parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:
         """Group the parameters that can share their kernels."""

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
@@ -51,8 +51,6 @@ BATCH_SAMPLES, BATCH_VALUES = 32, 2**17
 MAX_ONNX_BYTES = 2**31 - 2**24  # protobuf's limit, less room for the graph
 KERNEL_TOLERANCE = 0.25  # integer kernels also round activations; the table shows the effect
 NOTED_RISE = 0.02  # a larger relative rise of an error is pointed out
-
-T = TypeVar("T")
 
 
 class Exporter:
@@ -162,7 +160,7 @@ class Exporter:
                 self._capture(capture, version, methods, inputs) for version in (*whole, surrogate)
             ]
 
-    def _capture(
+    def _capture[T](
         self,
         capture: Callable[..., T],
         surrogate: Surrogate,

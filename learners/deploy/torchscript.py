@@ -44,6 +44,8 @@ TO_PYTHON = {
 }
 TO_PYTHON |= {"allclose", "equal", "is_nonzero"}
 
+_jit: Any = torch.jit  # PyTorch 2.16 has removed most of it
+
 
 @dataclass(frozen=True)
 class Script:
@@ -58,13 +60,13 @@ class Script:
         file = io.BytesIO()
         header = json.dumps({"format": FORMAT, "about": about})
         with warnings.catch_warnings(action="ignore"):  # torch.jit is deprecated
-            torch.jit.save(self.module, file, _extra_files={HEADER: header})
+            _jit.save(self.module, file, _extra_files={HEADER: header})
         return file.getvalue()
 
     def runner(self, content: bytes | None = None) -> Runner:
         """Load a file made from this module."""
         with warnings.catch_warnings(action="ignore"):
-            loaded = torch.jit.load(io.BytesIO(content or self.serialise({})))  # type: ignore[no-untyped-call]
+            loaded = _jit.load(io.BytesIO(content or self.serialise({})))
 
         def run(batch: Mapping[str, Array]) -> dict[Output, Array]:
             with torch.no_grad():
@@ -77,12 +79,11 @@ class Script:
 
 def require_torchscript() -> None:
     """Raise ConfigError if this PyTorch has no TorchScript."""
-    jit = getattr(torch, "jit", None)
-    if not all(hasattr(jit, name) for name in ("trace", "script", "save", "load")):
+    if not all(hasattr(_jit, name) for name in ("trace", "script", "save", "load")):
         raise ConfigError(
             f"PyTorch {torch.__version__} has no TorchScript. Export with --format onnx, which a "
             "compiled solver loads through onnxruntime's C interface. For TorchScript, export with "
-            "PyTorch 2.14 or earlier."
+            "PyTorch 2.15 or earlier."
         )
 
 
@@ -112,7 +113,7 @@ def capture(
     def trace(limits: Mapping[str, GridLimits]) -> Script:
         with torch.no_grad(), warnings.catch_warnings(action="ignore"), function.symbolic_lengths():
             guarded = _Guarded(function, shapes, limits)
-            traced = torch.jit.trace(guarded, example, check_trace=False)  # type: ignore[no-untyped-call]
+            traced = _jit.trace(guarded, example, check_trace=False)
         _follow_input(traced.graph)
         return Script(traced, shapes, output_names(outputs, function.inputs))
 
@@ -190,7 +191,7 @@ class _Guarded(nn.Module):
         self._shapes = shapes
         self._limits = limits
         # In a list, as they are no submodules.
-        self._require = [torch.jit.script(_require_shape), torch.jit.script(_require_grid)]
+        self._require = [_jit.script(_require_shape), _jit.script(_require_grid)]
 
     def forward(self, *inputs: Tensor) -> Any:
         checked = []

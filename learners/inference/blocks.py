@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from learners.networks import eval_mode, infer
+from workflow.data.plugins import signature_of
 from workflow.errors import ConfigError
 
 Kind = Literal["block", "branch"]  # a module that computes x + f(x), or only the f of such a sum
@@ -206,7 +207,7 @@ def _inside(name: str, outer: str) -> bool:
 
 def _is_invertible(module: nn.Module) -> bool:
     forward = getattr(module, "forward", None)
-    arguments = inspect.signature(forward).parameters if inspect.ismethod(forward) else ()
+    arguments = signature_of(forward).parameters if inspect.ismethod(forward) else ()
     return any(callable(getattr(module, name, None)) or name in arguments for name in INVERSES)
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from safetensors import SafetensorError, safe_open
 from torch import nn
@@ -50,8 +50,6 @@ from workflow.system.guest import as_guest
 from workflow.system.prefixes import under
 
 log = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 
 @as_guest()
@@ -136,7 +134,7 @@ def load_checked(
     """Like `load`, with another function in place of the self-check's `verify`."""
     arrays, about, graph = _read(Path(path))
 
-    def guarded(make: Callable[..., T], *arguments: Any) -> T:
+    def guarded[T](make: Callable[..., T], *arguments: Any) -> T:
         with as_guest(), trusting(path, trust):
             return make(*arguments, where=str(path))
 

@@ -325,7 +325,7 @@ class Predictor:
             return of(batch)
         normalised = scratch.create(batch.shape, np.float32)
         for cells in cells_of_tiles(batch.shape[2:]):
-            normalised[..., *cells] = of(batch[..., *cells])
+            normalised[:, :, *cells] = of(batch[:, :, *cells])
         return normalised
 
 

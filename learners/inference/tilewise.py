@@ -41,7 +41,7 @@ def predict_on_disk(model: CallableModel, arrays: Any) -> Array | None:
         own = part.unconstrained(with_halo, others)
         if output is None:
             output = scratch.create((*own.shape[:2], *state.shape[2:]), own.dtype)
-        output[..., *cells] = own
+        output[:, :, *cells] = own
         sums.append(part.change_sums(own, with_halo))
     assert output is not None
     shifts = mean_change(np.sum(sums, axis=0)).swapaxes(0, 1)
@@ -56,5 +56,5 @@ def _parts(model: CallableModel, shape: tuple[int, ...]) -> list[tuple[Cells, Pa
         parts = [(cells, Part(model, grid, cells)) for cells in cells_of_tiles(grid)]
         is_next_step = model.model.input_frames or input_frames(model.about)
         return parts if is_next_step and scales_cells_alike(model, INPUT, shape) else []
-    except (DataError, CheckpointError):  # it has no halo, or is a graph of the whole domain
+    except DataError, CheckpointError:  # it has no halo, or is a graph of the whole domain
         return []

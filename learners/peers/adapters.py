@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import math
 import zlib
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from learners.peers.overlap import GradientCopier, Ready
 from learners.runtime.devices import describe_device
 from learners.state.buffers import same_values
 from workflow.averaging.blocks import GradientShape
+from workflow.data.plugins import signature_of
 from workflow.data.types import Batch, Update
 
 REPEATS = 3  # gradients of one batch that are compared before exact votes
@@ -139,7 +139,7 @@ class ArrayAdapter:
 
     @cached_property
     def _recomputes(self) -> bool:
-        return "name" in inspect.signature(self._learner.gradient).parameters
+        return "name" in signature_of(self._learner.gradient).parameters
 
     def warm_up(self, example: Any) -> None:
         _, gradient = self._learner.gradient(next(gathered([example])))

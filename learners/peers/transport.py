@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, reduce
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -25,9 +25,8 @@ from workflow.monitor.diagnosis import activity
 Messages = Mapping[int, Sequence[Tensor]]  # contiguous 1-D tensors by peer rank; may be empty
 Call = tuple[list[Tensor], list[Tensor]]  # one incoming and one outgoing tensor for each rank
 
-Result = TypeVar("Result")
 # Work that yields before it waits for peers, so that the ranks of an inline run can take turns.
-Exchanges = Generator[None, None, Result]
+type Exchanges[Result] = Generator[None, None, Result]
 
 
 @dataclass(frozen=True, eq=False)
@@ -59,7 +58,7 @@ class Routes:
         return self._calls
 
 
-def complete(work: Exchanges[Result]) -> Result:
+def complete[Result](work: Exchanges[Result]) -> Result:
     """Run exchanges to their end, and return the result."""
     try:
         while True:

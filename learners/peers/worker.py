@@ -39,7 +39,6 @@ from learners.peers.step_checks import StepChecker, StepRefused, gradient_square
 from learners.peers.transport import (
     ExchangeFailed,
     Exchanges,
-    Result,
     Transport,
     complete,
     exchange_chunks,
@@ -377,7 +376,7 @@ class Worker:
         self._reduction = None
         self._outgoing = []
 
-    def _attempt(self, work: Callable[[], Result]) -> Result | Fault:
+    def _attempt[Result](self, work: Callable[[], Result]) -> Result | Fault:
         """Return the result of a step of the handshake, or leave the group and return why."""
         try:
             return work()

@@ -133,7 +133,7 @@ def pretrained_facts(source: str) -> dict[str, Any] | None:
         else:
             with safe_open(path, framework="numpy") as file:
                 facts = current_header(json.loads((file.metadata() or {})["about"]))
-    except (CheckpointError, KeyError, OSError, SafetensorError, ValueError):
+    except CheckpointError, KeyError, OSError, SafetensorError, ValueError:
         return None
     return {**facts, "network_seed": network_seed(facts["model"], facts.get("seed", 0))}
 
@@ -160,7 +160,7 @@ def _changed_settings(model: Any, facts: Mapping[str, Any]) -> list[str]:
         return []
     try:
         own = plugins.spec(model)["network"]
-    except (ConfigError, KeyError):  # a model of the user's need not have a config form
+    except ConfigError, KeyError:  # a model of the user's need not have a config form
         return []
     keys = sorted(key for key in {*own, *trained} if own.get(key) != trained.get(key))
     return [f"learners.model.network.{key}" for key in keys if key != "use"]

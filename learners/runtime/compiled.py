@@ -10,14 +10,12 @@ import copy
 import inspect
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
 
 WRAPPED = "_orig_mod"
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,6 +67,6 @@ def _unwrap(module: Any, root: nn.Module) -> nn.Module:
     return module  # type: ignore[no-any-return]
 
 
-def plain_names(state: Mapping[str, T]) -> dict[str, T]:
+def plain_names[T](state: Mapping[str, T]) -> dict[str, T]:
     """Remove `_orig_mod` from the names of a state that was saved with the wrappers."""
     return {name.replace(f"{WRAPPED}.", ""): value for name, value in state.items()}

@@ -74,7 +74,7 @@ def _is_separable(plugin: Optimizer, network: nn.Module) -> bool:
         return False
     try:
         return all(map(torch.equal, trained(1), trained(None)))
-    except (TypeError, AttributeError):  # it needs every gradient
+    except TypeError, AttributeError:  # it needs every gradient
         return False
 
 

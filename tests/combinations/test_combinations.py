@@ -24,8 +24,6 @@ SEEDS_IN_CI = 4
 TURNS = SEEDS // SEEDS_IN_CI
 UNSEEN_OUTPUTS = 7
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*torch.jit:DeprecationWarning")
-
 
 @dataclass(frozen=True)
 class Trial:

@@ -87,7 +87,6 @@ def test_a_mesh_in_another_unit_gets_a_warning(steady, tmp_path, caplog, scale):
     assert ("mean edge length" in caplog.text) == (scale > 1)
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.load` is deprecated")
 @pytest.mark.parametrize("name", ["model.onnx", "model.pt"])
 def test_exports_take_any_number_of_nodes_and_edges(steady, tmp_path, name):
     kind = "onnx" if name.endswith("onnx") else "torchscript"

@@ -1,4 +1,4 @@
-"""The run of `billow init` on Ray. `.ci/versions` repeats it on the oldest and newest versions."""
+"""The run of `billow init` on Ray. `.ci/versions` repeats it on the oldest versions."""
 
 import pytest
 

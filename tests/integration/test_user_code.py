@@ -122,3 +122,14 @@ def test_an_optimizer_keeps_the_state_of_its_groups(tmp_path, inline):
     resumed = billow.resume(start, *faults, out=tmp_path / "resumed", inline=inline).summary
     assert resumed["weights_agree"]
     assert resumed["weights_digest"] == whole
+
+
+@pytest.mark.medium
+def test_annotations_may_name_types_that_are_not_imported(tmp_path):
+    use = "tests.support.plugins.annotated:{}".format
+    model = {"network": {"use": use("Net"), "width": 8}, "loss": {"use": use("loss")}}
+    model["use"] = "learners.supervised:Supervised"
+    config = wave_config(tmp_path, model=model, schedule={"use": use("Halving")})
+    summary = billow.run(config, out=tmp_path / "run", inline=True).summary
+    assert summary["loss_last"] < summary["loss_first"]
+    assert use_the_run(tmp_path).network.first.out_channels == 8

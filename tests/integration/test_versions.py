@@ -1,4 +1,4 @@
-"""The short passes of `.ci/versions`, each in an environment that it builds with micromamba."""
+"""The short pass of `.ci/versions`, in an environment that it builds with micromamba."""
 
 import faulthandler
 import os
@@ -12,11 +12,9 @@ from tests.support.checkout import ROOT, git
 pytestmark = [pytest.mark.release, pytest.mark.timeout(1200)]
 
 OF_THIS_SESSION = ("PYTEST_", "PYTHONPATH", "RAY_")
-PASSES = ["oldest", "newest_python", "newest_torch"]
 
 
-@pytest.mark.parametrize("name", PASSES)
-def test_billow_works_with_other_versions(name, tmp_path):
+def test_billow_works_with_the_oldest_versions(tmp_path):
     files = git(ROOT, "ls-files", "--cached", "--others", "--exclude-standard")
     if files is None or not shutil.which("micromamba"):
         pytest.skip("needs git and micromamba")
@@ -26,4 +24,4 @@ def test_billow_works_with_other_versions(name, tmp_path):
             (tmp_path / file).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / file, tmp_path / file, follow_symlinks=False)
     variables = {k: v for k, v in os.environ.items() if not k.startswith(OF_THIS_SESSION)}
-    assert subprocess.run([tmp_path / ".ci/versions", name], env=variables).returncode == 0
+    assert subprocess.run([tmp_path / ".ci/versions"], env=variables).returncode == 0

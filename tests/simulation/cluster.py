@@ -53,7 +53,7 @@ class Actor:
     frozen_until: float = 0.0
     replied_at: float = 0.0
     dead: bool = False
-    transport: "SimulatedTransport | None" = None
+    transport: SimulatedTransport | None = None
 
 
 class SimulatedCluster:

@@ -162,6 +162,7 @@ def run_main(first, *rest):
 
 if __name__ == "__main__":
     gc.disable()
+    sys.modules["triton"] = None  # only GPUs need it, and it lists frozen objects as leaks on exit
     for module in sys.argv[2:]:
         importlib.import_module(module)
     assert "ray" not in sys.modules, "Billow must configure Ray before it is imported"

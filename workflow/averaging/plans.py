@@ -11,9 +11,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
-Value = TypeVar("Value")
 Way = tuple[int, ...]  # a path of cells: source, relays, target
 
 
@@ -72,7 +71,7 @@ class LinkCosts:
         return self.latency_s + size / self.bytes_per_s * self.slower.get(link, 1.0)
 
 
-def after_round(
+def after_round[Value](
     cell: int,
     own: Sequence[Value],
     arrived: Mapping[Hop, Value],

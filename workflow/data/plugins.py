@@ -18,6 +18,7 @@ import re
 import reprlib
 import types
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -359,7 +360,7 @@ def _needs_instance(cls: type) -> bool:
     """Return whether a class has public methods that take `self`."""
     names = (name for name in dir(cls) if name == "__call__" or not name.startswith("_"))
     methods = (inspect.getattr_static(cls, name, None) for name in names)
-    return any(inspect.isfunction(m) and "self" in inspect.signature(m).parameters for m in methods)
+    return any(inspect.isfunction(m) and "self" in signature_of(m).parameters for m in methods)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -461,11 +462,16 @@ def package_names(trust: Any) -> tuple[str, ...]:
     return (trust,) if isinstance(trust, str) else tuple(trust or ())
 
 
+def signature_of(target: Any) -> inspect.Signature:
+    """Return a signature, whose annotations may name types that only a type checker imports."""
+    return inspect.signature(target, annotation_format=Format.FORWARDREF)
+
+
 def parameters_of(target: Any) -> Mapping[str, inspect.Parameter] | None:
     """Return the parameters of a callable, or None if it has no signature."""
     try:
-        return inspect.signature(target).parameters
-    except (TypeError, ValueError):
+        return signature_of(target).parameters
+    except TypeError, ValueError:
         return None
 
 

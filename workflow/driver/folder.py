@@ -121,7 +121,7 @@ def _starts(folder: Path) -> list[dict[str, Any]]:
     """Return the time, host and command of each earlier start of this run."""
     try:
         last = json.loads((folder / "manifest.json").read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     return [
         *last.get("earlier", ()),

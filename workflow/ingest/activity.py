@@ -44,7 +44,7 @@ def sum_planes(
         some = pieces[first : first + count]
         try:
             frames = arrival.read(some, records)
-        except (StreamError, DataError):  # the reading of the boxes reports it
+        except StreamError, DataError:  # the reading of the boxes reports it
             return None, read_bytes
         for piece, frame in zip(some, frames, strict=True):
             if isinstance(frame, Frame):

@@ -8,14 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from workflow.data.arrays import stored
 from workflow.data.arrays.stored import Source
 from workflow.data.types import Frame, Sample
 from workflow.runtime.executor import ConcatRefs, Executor
-
-Item = TypeVar("Item", bound=Sample | Frame)
 
 
 @dataclass(frozen=True, eq=False)
@@ -33,7 +31,9 @@ class DetachedList:
     boxes: Mapping[str, int]
 
 
-def attached(items: Iterable[Item], sources: Mapping[str, Source]) -> list[Item]:
+def attached[Item: Sample | Frame](
+    items: Iterable[Item], sources: Mapping[str, Source]
+) -> list[Item]:
     """Return samples or frames whose pieces have these sources, by ID."""
     if not sources:
         return list(items)

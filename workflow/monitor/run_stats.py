@@ -749,7 +749,7 @@ def _clock(t: Any, *, with_day: bool) -> str:
     """Format a timestamp without spaces."""
     try:
         return time.strftime("%Y-%m-%dT%H:%M:%S" if with_day else "%H:%M:%S", time.localtime(t))
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return "??:??:??"
 
 

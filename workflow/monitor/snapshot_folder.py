@@ -166,7 +166,7 @@ class SnapshotFolder:
                     charts = self._charts.read(data, self._run_folder, _shared(overview))
             if tail.go_on(position, (charts or overview).withdraw):
                 return Snapshot(overview, charts)
-        except (FileNotFoundError, OtherVersion):
+        except FileNotFoundError, OtherVersion:
             pass
         except Exception as e:  # an untrusted file may contain anything
             log.warning("Ignoring the cache %s: %s", file, e)

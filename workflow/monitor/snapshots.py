@@ -22,7 +22,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
-from typing import Any, BinaryIO, Generic, TypeVar
+from typing import Any, BinaryIO, Final
 
 import numpy as np
 
@@ -32,8 +32,6 @@ from workflow.state.rollback_marks import RollbackMarks
 
 VERSION = 2  # of the file's layout; each section also has a checksum of its classes
 SEQUENCES: dict[str, Callable[[list[Any]], Any]] = {"list": list, "tuple": tuple, "set": set}
-
-State = TypeVar("State", covariant=True)
 
 
 class OtherVersion(Exception):
@@ -53,11 +51,11 @@ def read_header(file: BinaryIO) -> Mapping[str, Any]:
     return dict(header["places"])
 
 
-class SectionFormat(Generic[State]):
+class SectionFormat[State]:
     """Writes and reads an object of type `root`, whose parts are instances of `classes`."""
 
     def __init__(self, root: type[State], classes: Sequence[type]) -> None:
-        self.root = root
+        self.root: Final = root
         self._classes = {kind.__name__: kind for kind in (root, *classes)}
 
     def write(self, file: BinaryIO, state: object, shared: Sequence[object] = ()) -> None:

@@ -81,7 +81,7 @@ def decode_thumbnail(event: Mapping[str, Any]) -> Array | None:
         if event.get("gaps") is True:
             return np.where(levels == BLANK, np.nan, low + (high - low) / (BLANK - 1) * levels)
         return low + (high - low) / 255.0 * levels
-    except (KeyError, ValueError, TypeError, OverflowError):
+    except KeyError, ValueError, TypeError, OverflowError:
         return None
 
 

@@ -19,7 +19,6 @@ from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import ray
 import ray.exceptions
@@ -39,7 +38,6 @@ from workflow.system.processes import search_path_variables
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 DEBUGGER = "PYTHONBREAKPOINT"
 CONNECT_S = 10  # time for a head that is still starting
 # A silent node counts as dead after about 30 s, which is below the run's timeouts.
@@ -104,7 +102,9 @@ def start_ray(
         _init_in_thread(start)
 
 
-def _start(start: Callable[[], T], address: str, stopping: Callable[[], bool], *, local: bool) -> T:
+def _start[T](
+    start: Callable[[], T], address: str, stopping: Callable[[], bool], *, local: bool
+) -> T:
     """Return the result of a function that starts a node at this IP address."""
     with guards.without_outside_requests(address):
         if is_tested():

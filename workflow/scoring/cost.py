@@ -103,7 +103,7 @@ class StepCost:
                 simulation=_stored_timing(stored["simulation"]) if stored["simulation"] else None,
                 from_files=bool(stored["from_files"]),
             )
-        except (LookupError, TypeError, ValueError, OverflowError):
+        except LookupError, TypeError, ValueError, OverflowError:
             return None
 
 

@@ -200,7 +200,7 @@ class RolloutVerdict:
                 notes=tuple(map(str, stored["notes"])),
                 version=int(stored["version"]),
             )
-        except (AttributeError, LookupError, TypeError, ValueError, OverflowError):
+        except AttributeError, LookupError, TypeError, ValueError, OverflowError:
             return None
 
 

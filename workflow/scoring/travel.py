@@ -92,7 +92,7 @@ def _correlations(pairs: Sequence[tuple[Array, Array]]) -> Array:
         return np.fft.rfftn(field, padded, axes)
 
     def by_shift(spectrum: Any) -> Array:
-        return np.fft.irfftn(spectrum, padded, axes)[np.ix_(*map(_shifts, grid))]
+        return np.asarray(np.fft.irfftn(spectrum, padded, axes)[np.ix_(*map(_shifts, grid))])
 
     channels = (both for pair in pairs for both in zip(*pair, strict=True))
     products = by_shift(sum(waves(a).conj() * waves(b) for a, b in channels))

@@ -33,7 +33,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from safetensors import SafetensorError
@@ -52,7 +52,6 @@ from workflow.system.files import replacing, save_arrays
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # Earlier formats are in `workflow.migrations` and docs/development/formats.md.
@@ -384,7 +383,7 @@ def frame_locations(path: Path, facts: Mapping[str, Any]) -> dict[str, frame_fil
     return _from_index(path, facts, frame_files.read_locations)
 
 
-def _from_index(
+def _from_index[T](
     path: Path, facts: Mapping[str, Any], read: Callable[[Any], dict[str, T]]
 ) -> dict[str, T]:
     """Apply `read` to the index of frames, or return {} if there is no index."""
@@ -474,7 +473,7 @@ def inference_weights(state: Mapping[str, Array]) -> dict[str, Array]:
     return weights
 
 
-def read_newest_valid(place: Path, read: Callable[[Path], T]) -> T:
+def read_newest_valid[T](place: Path, read: Callable[[Path], T]) -> T:
     """Return `read(path)` for the newest intact checkpoint that raises no CheckpointError.
 
     If none is intact, one is accepted whose damage is in files that `read` does not need.

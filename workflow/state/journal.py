@@ -197,7 +197,7 @@ def encode(event: Mapping[str, Any]) -> bytes:
         pass  # a non-string key, invalid Unicode or a very large integer
     try:
         text = _STRICT.encode(event)
-    except (ValueError, TypeError):  # a non-finite number or an unsupported key
+    except ValueError, TypeError:  # a non-finite number or an unsupported key
         text = _STRICT.encode(_clean(event))
     return text.encode("ascii") + b"\n"
 

@@ -339,7 +339,7 @@ def _decoded(lines: Sequence[bytes]) -> Sequence[Event | None]:
         events = orjson.loads(b"[" + b",".join(lines) + b"]")
         if len(events) == len(lines) and _are_events(events):
             return list(events)
-    except (ValueError, RecursionError, KeyError, TypeError):
+    except ValueError, RecursionError, KeyError, TypeError:
         pass  # one line at a time, to find the broken ones
     return [decode(line)[0] for line in lines]
 

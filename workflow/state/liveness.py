@@ -248,7 +248,7 @@ def is_inline(folder: Path) -> bool:
     """Return whether a run was last started with `--inline`."""
     try:
         manifest = json.loads((folder / "manifest.json").read_bytes())
-    except (OSError, ValueError, RecursionError):
+    except OSError, ValueError, RecursionError:
         return False
     return isinstance(manifest, dict) and manifest.get("inline") is True
 

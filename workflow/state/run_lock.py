@@ -84,7 +84,7 @@ def _lock(stack: ExitStack, folder: Path) -> bool:
 def _read_lease(folder: Path) -> dict[str, Any]:
     try:
         return dict(json.loads((folder / LEASE).read_text()))
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
 

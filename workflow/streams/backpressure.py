@@ -17,7 +17,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 from workflow.errors import ConfigError
 
@@ -26,7 +26,6 @@ OnNoReader = Literal["wait", "drop", "spill"]
 NOBODY = "the stream had no reader"  # loss reason
 BROKE = "the stream broke while it waited in the producer's queue"
 IN_AN_ARCHIVE = 8  # iterations per spool archive; they are deleted together
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,7 +141,7 @@ class Destination(enum.Enum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class BacklogEntry(Generic[T]):
+class BacklogEntry[T]:
     """One entry of a backlog."""
 
     item: T
@@ -150,7 +149,7 @@ class BacklogEntry(Generic[T]):
     place: Destination
 
 
-class Backlog(Generic[T]):
+class Backlog[T]:
     """A bounded FIFO queue of iterations.
 
     `admit` chooses a destination and evicts if necessary, `add` enqueues, and `take` dequeues. At

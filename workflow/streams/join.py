@@ -14,17 +14,15 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from workflow import streams
 from workflow.data.types import StreamState
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.status import OVER
 
-T = TypeVar("T")
 
-
-class Waiting(NamedTuple, Generic[T]):
+class Waiting[T](NamedTuple):
     """An output that has yet to be joined."""
 
     number: int
@@ -32,7 +30,7 @@ class Waiting(NamedTuple, Generic[T]):
     arrived_at: float
 
 
-class JoinInput(Generic[T]):
+class JoinInput[T]:
     """One stream, which may be `window` outputs ahead. Only a `live` one makes its writer wait."""
 
     def __init__(self, *, window: int, live: bool) -> None:
@@ -69,7 +67,7 @@ class JoinInput(Generic[T]):
         return self.empty_at > max(self.read_at, since) + seconds
 
 
-class PolledInput(JoinInput[T], ABC):
+class PolledInput[T](JoinInput[T], ABC):
     """A stream that is read in the calling process."""
 
     @abstractmethod
@@ -89,7 +87,7 @@ class PolledInput(JoinInput[T], ABC):
 
 
 @dataclass(frozen=True)
-class Join(Generic[T]):
+class Join[T]:
     """Waits `grace_s` for a silent stream if a window is full, and `last_s` after the main one."""
 
     main: JoinInput[T]
@@ -155,7 +153,7 @@ class Join(Generic[T]):
         return self.main.is_over and not self.main.outputs
 
 
-def _discard_passed(other: JoinInput[T], numbers: list[int]) -> None:
+def _discard_passed[T](other: JoinInput[T], numbers: list[int]) -> None:
     """Discard the outputs that precede those of the main stream with these numbers."""
     while other.outputs:
         oldest = other.outputs[0].number

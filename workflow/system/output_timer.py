@@ -6,9 +6,7 @@ import math
 import socket
 import time
 from collections.abc import Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
-
-T = TypeVar("T")
+from typing import Any, NamedTuple
 
 WARM_UP = 2  # outputs, which include the set-up and the compilation of the first solver step
 
@@ -55,7 +53,7 @@ class OutputTimer:
             self._total_s += time.perf_counter() - self._began_at
         self._began_at = None
 
-    def next(self, outputs: Iterator[T]) -> T | None:
+    def next[T](self, outputs: Iterator[T]) -> T | None:
         """Compute the next output of an iterator, or return None at its end."""
         self.start()
         output = next(outputs, None)

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
-
-Group = TypeVar("Group", str, int)
-Value = TypeVar("Value")
 
 
-def with_prefixes(groups: Mapping[Group, Mapping[str, Value]]) -> dict[str, Value]:
+def with_prefixes[Group: (str, int), Value](
+    groups: Mapping[Group, Mapping[str, Value]],
+) -> dict[str, Value]:
     """Return the arrays of all groups, each named "group/array"."""
     return {
         f"{group}/{name}": array
@@ -18,6 +16,6 @@ def with_prefixes(groups: Mapping[Group, Mapping[str, Value]]) -> dict[str, Valu
     }
 
 
-def under(prefix: str, arrays: Mapping[str, Value]) -> dict[str, Value]:
+def under[Value](prefix: str, arrays: Mapping[str, Value]) -> dict[str, Value]:
     """Return the arrays whose keys start with `prefix`, without it."""
     return {n.removeprefix(prefix): a for n, a in arrays.items() if n.startswith(prefix)}

@@ -205,7 +205,7 @@ class Connection:
 
 def _octets(array: NDArray[Any]) -> memoryview:
     assert array.flags.c_contiguous, "the array must be contiguous, or reshape would copy it"
-    return memoryview(array.reshape(-1).view(np.uint8))  # type: ignore[arg-type]  # Python 3.11
+    return memoryview(array.reshape(-1).view(np.uint8))
 
 
 def exchange(
@@ -363,15 +363,12 @@ def authenticate(connection: Any, key: bytes, *, server: bool) -> None:
     that a false server cannot have one client answer the challenge of another.
     """
     client_key, server_key = key + b"client", key + b"server"
-    try:
-        if server:
-            deliver_challenge(connection, client_key)
-            answer_challenge(connection, server_key)
-        else:
-            answer_challenge(connection, client_key)
-            deliver_challenge(connection, server_key)
-    except AssertionError as e:  # how Python 3.11 rejects a malformed challenge
-        raise AuthenticationError(e) from e
+    if server:
+        deliver_challenge(connection, client_key)
+        answer_challenge(connection, server_key)
+    else:
+        answer_challenge(connection, client_key)
+        deliver_challenge(connection, server_key)
 
 
 class _Handshake:

@@ -96,7 +96,6 @@ def test_the_integral_between_walls_is_found_and_kept(tmp_path, ends, sizes):
     "form",
     ["run", *(pytest.param(form, marks=pytest.mark.slow) for form in ("onnx", "torchscript"))],
 )
-@pytest.mark.filterwarnings("ignore:`torch.jit.load` is deprecated")
 def test_a_model_returns_the_stored_grid_with_its_copies(tmp_path, form):
     values = waves(LAYOUTS[2], 1)[:, :, None] + waves(LAYOUTS[1], 2, speed=-0.1)[:, None]
     config, model, _ = generate(tmp_path, values)

@@ -160,7 +160,6 @@ def test_a_cooldown_that_could_not_act_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:`torch.jit.load` is deprecated")
 @pytest.mark.parametrize("grid", [(32,), (9, 12), (8, 9, 10)])
 def test_every_export_predicts_as_the_run_does(tmp_path, grid):
     run = billow.run(config_of(tmp_path, grid=grid), *SHORT, out="run", inline=True)

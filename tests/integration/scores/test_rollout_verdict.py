@@ -125,7 +125,6 @@ def test_a_single_simulation_reports_the_steps_that_its_budget_skipped(tmp_path,
     assert f"stall_budget skipped {skipped} steps" in capsys.readouterr().out
 
 
-@pytest.mark.filterwarnings("ignore:`torch.jit.load` is deprecated")
 @pytest.mark.parametrize(
     "kind", ["safetensors", pytest.param("onnx", marks=pytest.mark.slow), "torchscript"]
 )

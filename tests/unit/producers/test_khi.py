@@ -265,7 +265,7 @@ def gone(pid):
     """Whether a process has ended (a zombie has: nobody may be there to bury it)."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return True
 
 

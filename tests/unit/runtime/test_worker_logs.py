@@ -1,4 +1,4 @@
-"""The logs of Ray 2.52 and 2.61 show which workers died before they registered."""
+"""The logs of Ray show which workers died before they registered."""
 
 import os
 import subprocess
@@ -7,10 +7,7 @@ import pytest
 
 from workflow.runtime.ray_private.worker_logs import WorkerLogs
 
-STARTED = {
-    "2.52": "(raylet) worker_pool.cc:531: Started worker process with pid {}, the token is 0",
-    "2.61": "(raylet) worker_pool.cc:564: Started worker process with pid {} worker_id=ab12",
-}
+STARTED = "(raylet) worker_pool.cc:564: Started worker process with pid {} worker_id=ab12"
 REGISTERED = "[I 6 6] core_worker_process.cc:299: Initializing worker at address: 127.0.0.1:41639\n"
 ABORT = (
     """[C 6 6] core_worker.cc:160: Check failed: !job_id_env.empty()
@@ -31,27 +28,26 @@ def append(file, text):
         opened.write(text)
 
 
-@pytest.mark.parametrize("version", STARTED)
-def test_only_a_dead_worker_that_never_registered_is_reported(tmp_path, dead, version):
-    own = dead if version == "2.52" else 7  # a fork has another process ID than its launcher
+def test_only_a_dead_worker_that_never_registered_is_reported(tmp_path, dead):
+    own = 7  # a fork has another process ID than its launcher
     logs = WorkerLogs(tmp_path)
-    append(tmp_path / "raylet.out", STARTED[version].format(os.getpid()) + "\n")
+    append(tmp_path / "raylet.out", STARTED.format(os.getpid()) + "\n")
     assert logs.failed_start() == ""
 
     core = tmp_path / f"python-core-worker-ab12_{own}.log"
     core.write_text(REGISTERED)
-    append(tmp_path / "raylet.out", STARTED[version].format(dead) + "\n")
+    append(tmp_path / "raylet.out", STARTED.format(dead) + "\n")
     assert logs.failed_start() == ""
 
     core.write_text("Constructing CoreWorkerProcess\n")
     (tmp_path / f"worker-ab12-01000000-{own}.err").write_text(ABORT)
-    append(tmp_path / "raylet.out", STARTED[version].format(dead) + "\n")
+    append(tmp_path / "raylet.out", STARTED.format(dead) + "\n")
     assert logs.failed_start().endswith("Its last lines:\n" + ABORT.splitlines()[0])
     assert logs.failed_start() == ""
 
 
 def test_earlier_workers_and_their_output_are_ignored(tmp_path, dead):
-    line = STARTED["2.61"].format(dead) + "\n"
+    line = STARTED.format(dead) + "\n"
     append(tmp_path / "raylet.out", line)
     append(tmp_path / "raylet.err", "an old error\n")
     logs = WorkerLogs(tmp_path)
@@ -62,7 +58,7 @@ def test_earlier_workers_and_their_output_are_ignored(tmp_path, dead):
 
 def test_half_a_line_waits_for_its_end(tmp_path, dead):
     logs = WorkerLogs(tmp_path)
-    append(tmp_path / "raylet.out", STARTED["2.61"].format(dead)[:-2])
+    append(tmp_path / "raylet.out", STARTED.format(dead)[:-2])
     assert logs.failed_start() == ""
     append(tmp_path / "raylet.out", "12\n")
     assert "died while starting" in logs.failed_start()

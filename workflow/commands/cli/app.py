@@ -69,7 +69,8 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = _parser(chosen)
     options, rest = parser.parse_known_args(argv)
     if rest and (any(r.startswith("-") for r in rest) or not hasattr(options, "overrides")):
-        hint = override_hint(rest) if hasattr(options, "overrides") else ""
+        unknown = words[words.index(rest[0]) :]  # with a flag's value, which `rest` lacks
+        hint = override_hint(unknown) if hasattr(options, "overrides") else ""
         if chosen == ["submit"]:
             hint += "\nPass an option of sbatch with --option, as in --option qos=debug."
         parser.error(f"unrecognized arguments: {' '.join(rest)}{hint}")

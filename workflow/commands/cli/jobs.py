@@ -71,7 +71,7 @@ def print_tunnel(folder: Path) -> None:
     watch = ["billow", "watch", str(folder), "--page", f"--port={port}"]
     try:
         host = f"{getpass.getuser()}@{socket.gethostname()}"
-    except (KeyError, OSError):  # a container's user may have no name
+    except KeyError, OSError:  # a container's user may have no name
         host = socket.gethostname()
     tunnel = ["ssh", "-t", "-L", f"{port}:127.0.0.1:{port}", host]
     if in_container():  # ssh would not find this Python

@@ -26,7 +26,7 @@ class GradientHook:
         file = Path(self.folder, f"{os.getpid()}.json")
         try:
             fault = json.loads(file.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return values
         if fault["type"] == "cpu_slow":
             time.sleep((fault["factor"] - 1) * activity.computing_s())

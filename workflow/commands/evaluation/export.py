@@ -145,12 +145,12 @@ def _export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     about = for_parts(arrays, about) if options.part else about
     try:
         held_out = [sample.arrays for sample in held_out_samples(checkpoint)]
-    except (CheckpointError, ConfigError):  # a weights-only checkpoint, or no validation
+    except CheckpointError, ConfigError:  # a weights-only checkpoint, or no validation
         held_out = []
     needed = options.encodes or not held_out
     try:
         replayed = [sample.arrays for sample in replay_samples(checkpoint)] if needed else []
-    except (LookupError, TypeError, ValueError):  # a custom replay has a state of its own
+    except LookupError, TypeError, ValueError:  # a custom replay has a state of its own
         replayed = []
     history = about.get("history", 0)
     replayed = [single_step(sample, history) for sample in replayed]

@@ -83,7 +83,7 @@ def read_manifest(folder: Path) -> dict[str, Any]:
     """Return a job's manifest, which is empty if the run was not submitted."""
     try:
         manifest = dict(json.loads((folder / MANIFEST).read_text()))
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return {}
     except (OSError, ValueError, TypeError) as e:
         raise ConfigError(f"{folder / MANIFEST} cannot be read: {e}") from e

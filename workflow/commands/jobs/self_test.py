@@ -33,7 +33,7 @@ def versions() -> dict[str, str | None]:
     found = {"python": sys.version.split()[0]} | {name: _version(name) for name in PACKAGES}
     try:  # a site's own build may have no package metadata, or hide the wheel
         from workflow.streams.adios.engine import adios2
-    except (ConfigError, ImportError):
+    except ConfigError, ImportError:
         return found | {"adios2": None}
     return found | {"adios2": adios2.__version__}
 

@@ -34,7 +34,7 @@ def changed_code(folder: Path) -> list[str]:
     """Return the recorded files that have other contents now. A container may not see all."""
     try:
         stored = json.loads((folder / CODE).read_text())
-    except (OSError, ValueError):  # an earlier release has submitted the job
+    except OSError, ValueError:  # an earlier release has submitted the job
         return []
     digests = stored["files"] if stored.get("version") == VERSION else {}
     return [file for file, digest in digests.items() if _digest(Path(file)) not in (digest, None)]

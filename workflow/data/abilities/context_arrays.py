@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import cache
-from typing import TypeVar
 
 import numpy as np
 
@@ -40,20 +39,18 @@ UNROLLED_STEP = f"{PREFIX}unrolled_step"
 SEEDS = f"{PREFIX}seeds"  # (samples, seeds): which nodes of the mesh a subgraph's first ones are
 EDGE_LENGTH = f"{PREFIX}edge_length"  # (samples, 1): the whole mesh's mean, normalised
 
-T = TypeVar("T")
-
 
 def is_context(name: str) -> bool:
     """Return whether an array belongs to the context."""
     return name.startswith(PREFIX)
 
 
-def context_of(arrays: Mapping[str, T]) -> dict[str, T]:
+def context_of[T](arrays: Mapping[str, T]) -> dict[str, T]:
     """Return the arrays of the context."""
     return {name: array for name, array in arrays.items() if is_context(name)}
 
 
-def without_context(arrays: Mapping[str, T]) -> dict[str, T]:
+def without_context[T](arrays: Mapping[str, T]) -> dict[str, T]:
     """Return all other arrays."""
     return {name: array for name, array in arrays.items() if not is_context(name)}
 

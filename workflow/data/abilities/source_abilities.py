@@ -54,7 +54,7 @@ def discard_iterations(iterations: object) -> None:
     """Close iterations that are no longer needed, and only log an error in their clean-up.
 
     Never leave them to the garbage collector. It would run the clean-up, and with it the change of
-    `GlobalState`, in the middle of other code in any thread, which can crash Python 3.11.
+    `GlobalState`, in the middle of other code in any thread.
     """
     try:
         close_iterations(iterations)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cache
-from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypeGuard
 
 import numpy as np
 
@@ -22,7 +22,6 @@ if TYPE_CHECKING:
     from workflow.data.plugins import Call
     from workflow.data.windows import TimeWindows
 
-Ability = TypeVar("Ability")
 Shape = tuple[int | None, ...] | None  # see `Transform.makes`
 # Makes a normalised batch from raw arrays (samples, ...), the moments and the batch's generator.
 Sampler = Callable[
@@ -30,12 +29,12 @@ Sampler = Callable[
 ]
 
 
-def supports(plugin: object, ability: Callable[..., Ability]) -> TypeGuard[Ability]:
+def supports[Ability](plugin: object, ability: Callable[..., Ability]) -> TypeGuard[Ability]:
     """Return whether a plug-in has the member of one of these protocols.
 
     A method must be callable, and an attribute must not be None. `isinstance` would be too slow for
-    every frame, would take a data field for a method of the same name, and from Python 3.12 on
-    would miss the members that a wrapper forwards with `__getattr__`.
+    every frame, would take a data field for a method of the same name, and would miss the members
+    that a wrapper forwards with `__getattr__`.
     """
     name, is_method = _member(ability)
     value = getattr(plugin, name, None)

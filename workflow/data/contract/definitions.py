@@ -65,7 +65,7 @@ def definition(module: str, file: Path, name: str) -> Definition:
 def _parse(file: Path) -> ast.Module:
     try:
         return ast.parse(file.read_bytes())
-    except (SyntaxError, ValueError):  # it is compiled, or was edited after its import
+    except SyntaxError, ValueError:  # it is compiled, or was edited after its import
         return ast.Module([], [])
 
 

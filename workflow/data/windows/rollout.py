@@ -8,14 +8,12 @@ shape (samples, channels, *grid), and an input begins with `history` frames of t
 from __future__ import annotations
 
 import sys
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import numpy as np
 
 from workflow.data.arrays import scratch
 from workflow.data.types import Array
-
-ArrayOrTensor = TypeVar("ArrayOrTensor", bound=Any)
 
 
 def library_of(values: object) -> Any:
@@ -24,7 +22,9 @@ def library_of(values: object) -> Any:
     return torch if torch and isinstance(values, torch.Tensor) else np
 
 
-def latest_frame(inputs: ArrayOrTensor, history: int, channels: int) -> ArrayOrTensor:
+def latest_frame[ArrayOrTensor: Any](
+    inputs: ArrayOrTensor, history: int, channels: int
+) -> ArrayOrTensor:
     """Return the newest frame of an input. Predicting it again is the baseline "persistence"."""
     end = history * channels
     frame: ArrayOrTensor = inputs[:, max(0, end - channels) : end]

@@ -21,7 +21,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from workflow.data.arrays.stored import LOST
 from workflow.data.recipes import BatchRecipe
@@ -75,10 +75,7 @@ class DataSnapshot:
         return {**with_prefixes(groups), **self.ordered()}
 
 
-Snapshot = TypeVar("Snapshot", bound=DataSnapshot)
-
-
-class SnapshotWriter(ABC, Generic[Snapshot]):
+class SnapshotWriter[Snapshot: DataSnapshot](ABC):
     """Takes the checkpoints of one run. A subclass says when they are due, and what they add.
 
     Args:

@@ -155,7 +155,7 @@ def _without_warm_up(plan: Plan) -> Plan:
         return plan
     try:
         return replace(plan, producer=replace(producer, first_step=1, period=1))
-    except (ConfigError, TypeError):  # its other settings rule this out
+    except ConfigError, TypeError:  # its other settings rule this out
         return plan
 
 

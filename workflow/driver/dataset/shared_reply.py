@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 
-class SharedReply(Generic[T]):
+class SharedReply[T]:
     """Keeps the newest reply until every rank has received it.
 
     Ranks that train in lockstep rely on this. With different validation samples, they would call

@@ -6,7 +6,6 @@ stream lacks, a model input that no transform produces, or more actors than boxe
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 from collections.abc import Callable, Mapping
@@ -28,6 +27,7 @@ from workflow.data.abilities import ragged
 from workflow.data.abilities.model_abilities import supports
 from workflow.data.abilities.transform_abilities import Sampler
 from workflow.data.contract import DataContract
+from workflow.data.plugins import signature_of
 from workflow.data.protocols import (
     Assignment,
     Attack,
@@ -264,7 +264,7 @@ class Plan:
 def _recomputes(rule: Rule, learner: object) -> bool:
     if not (_works_on_sums(rule) and supports(learner, ComputesGradients)):
         return False
-    return "name" in inspect.signature(learner.gradient).parameters
+    return "name" in signature_of(learner.gradient).parameters
 
 
 def _gradients_per_step(config: Config, rule: Rule, learner: object) -> int:

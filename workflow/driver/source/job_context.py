@@ -38,7 +38,7 @@ class JobContext:
         """Return that of `--simulation`, once it has exited."""
         try:
             return int(Path(self.folder, SIMULATION_EXIT_CODE).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
 
     def simulation_lives(self) -> bool:

@@ -240,7 +240,7 @@ def last_recorded(journal: Path) -> int:
             file.seek(max(0, file.seek(0, os.SEEK_END) - LINE_BYTES))
             line = file.read().rpartition(b"\n")[0].rpartition(b"\n")[2]
             return int(json.loads(line)["last_iteration"])
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return -1
 
 

@@ -306,7 +306,7 @@ class TransformActor:
             return self._draw, []
         try:
             weights = arrival.read(boxes, records)
-        except (StreamError, DataError):  # the main read hits the same error and reports it
+        except StreamError, DataError:  # the main read hits the same error and reports it
             return None, []
         return chains.except_unequal(self._draw, weights), weights
 

@@ -67,7 +67,7 @@ def _argument(spec: Mapping[str, Any], name: str) -> Any:
     try:
         for key in name.split("."):
             value = value[int(key) if isinstance(value, list | tuple) else key]
-    except (LookupError, TypeError, ValueError):
+    except LookupError, TypeError, ValueError:
         return None
     return value
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from workflow.data.types import StreamState
 from workflow.errors import BillowError, NodeLost
@@ -25,7 +25,6 @@ from workflow.streams.openpmd.schema import MESHES, PARTICLES, PATCHES, Layout
 from workflow.streams.openpmd.step import StreamWarnings, path_of
 from workflow.streams.sst.contact import read_contact
 
-T = TypeVar("T")
 GROUPS = {"/meshesPath": MESHES, "/particlesPath": PARTICLES}  # attributes, with their defaults
 GRACE_S = 1.0  # for an output that is written to get through its reader
 LAST_OUTPUT_S = 5.0  # for a secondary stream, after the end of a live main stream
@@ -219,7 +218,7 @@ def _in_groups_of(main: Layout, secondary: Layout) -> Layout:
         is_alike = _patches(main, root) == _patches(secondary, own_species + root[len(species) :])
         taken += _children(main, root) if is_alike else (root,)  # or its rows would not match
 
-    def moved(items: Mapping[str, T]) -> dict[str, T]:
+    def moved[T](items: Mapping[str, T]) -> dict[str, T]:
         found = {}
         for name, value in items.items():
             old = next((root for root in moves if f"{name}/".startswith(root)), None)

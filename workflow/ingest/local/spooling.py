@@ -28,4 +28,5 @@ def read_to_disk(arrival: Arrival, whole: Box, records: Sequence[str]) -> Frame 
             if path not in arrays:
                 arrays[path] = scratch.create(whole.extent[::-1], values.dtype)
             arrays[path][first : first + len(values)] = values
+    assert not isinstance(frame, Dropped)
     return replace(frame, box=whole, arrays=arrays)

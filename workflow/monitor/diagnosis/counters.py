@@ -136,7 +136,7 @@ class ProcessCounters:
     def _stat(self) -> bytes:
         try:
             return os.pread(self._files["stat"], 1024, 0).rpartition(b") ")[2] or b"X"
-        except (OSError, KeyError):
+        except OSError, KeyError:
             return b"X"
 
     def note_state(self) -> None:

@@ -162,7 +162,7 @@ def diagnose(
         count += 1
         try:
             diagnoser.take(snapshot)
-        except (LookupError, TypeError, ValueError):
+        except LookupError, TypeError, ValueError:
             reader.damaged += 1
     if reader.damaged:
         diagnoser.result.note = f"{reader.damaged} lines of telemetry are damaged"

@@ -64,7 +64,7 @@ class TelemetryReader:
                 try:
                     snapshot = orjson.loads(line)
                     version = snapshot.pop("format")
-                except (ValueError, KeyError, TypeError, AttributeError):
+                except ValueError, KeyError, TypeError, AttributeError:
                     self.damaged += 1
                     continue
                 if version != FORMAT:

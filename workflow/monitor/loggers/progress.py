@@ -56,7 +56,7 @@ class LoggerProgress:
             values = json.loads(file.read_bytes())
             values["unsent"] = [Entry(*entry) for entry in values.get("unsent", ())]
             return cls(**values) if values.pop("version") in (1, VERSION) else cls()
-        except (OSError, ValueError, TypeError, KeyError, AttributeError):
+        except OSError, ValueError, TypeError, KeyError, AttributeError:
             return cls()
 
     def write(self, file: Path) -> None:

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import ray
 import ray._private.node
@@ -34,7 +34,6 @@ from workflow.system.processes import kill_tree
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 ATTEMPTS = 3
 POLL_S = 0.02
 LOCAL_NODE_S = 5  # time for a node on the driver's host that is still starting
@@ -96,7 +95,7 @@ class TunedStart:
         self._processes: list[subprocess.Popen[bytes]] = []
         self._logs: Path | None = None
 
-    def run(self, start: Callable[[], T]) -> T:
+    def run[T](self, start: Callable[[], T]) -> T:
         """Return the result of a function that starts a node."""
         attempts = 0
         while True:

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from workflow.system.processes import is_alive
 
-STARTED = re.compile(r"Started worker process with pid (\d+)(?:.* worker_id=(\w+))?")
+STARTED = re.compile(r"Started worker process with pid (\d+).* worker_id=(\w+)")
 REGISTERED = "Initializing worker at address"  # in the worker's own log
 NATIVE_STACK = re.compile(r"^\*\*\* StackTrace|\(\S*\+0x\w+\) \[0x\w+\]|\(\) \[0x\w+\]|^\s+@ ")
 LAST_LINES = 6
@@ -26,13 +26,12 @@ READ_BYTES = 2**16
 @dataclass(frozen=True)
 class _Worker:
     pid: int
-    id: str  # "" if the raylet does not log it
+    id: str
     errors_from: int  # the size of raylet.err before this worker started
 
     def files(self, folder: Path, prefix: str, suffix: str) -> list[Path]:
         """Return its files of one kind. Those of a fork carry another process ID."""
-        name = f"{self.id}[-_]*" if self.id else f"*[-_]{self.pid}"
-        return [*folder.glob(f"{prefix}-{name}{suffix}")]
+        return [*folder.glob(f"{prefix}-{self.id}[-_]*{suffix}")]
 
 
 class WorkerLogs:

@@ -76,7 +76,7 @@ def _acquire(file: Path) -> BaseFileLock:
     lock: BaseFileLock = FileLock(file, thread_local=False, fallback_to_soft=False)
     try:
         lock.acquire(blocking=False)
-    except (Timeout, PermissionError):
+    except Timeout, PermissionError:
         raise
     except OSError:  # no locks here; the library's own fallback knows only one of the error codes
         lock = SoftFileLock(file.with_suffix(".claim"), thread_local=False)
@@ -89,7 +89,7 @@ def _listening_port(contact: Path) -> int | None:
     try:
         text = contact.read_text()
         sockets = psutil.net_connections("tcp4")
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
     port = None if contact_problem(text) else id_in_contact(text, PORT)
     ports = {one.laddr[1] for one in sockets if one.laddr and one.status == psutil.CONN_LISTEN}

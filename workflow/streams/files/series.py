@@ -237,7 +237,7 @@ def _read_pmd(path: Path) -> Path:
 def _entries(folder: Path) -> list[Path]:
     try:
         return sorted(folder.iterdir())
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return []
 
 
@@ -334,7 +334,7 @@ def _is_openpmd_json(series: Path) -> bool:
     try:
         with next(iter(_matches(series)) if "%T" in series.name else iter([series])).open() as file:
             return "openPMD" in file.read(2**16)
-    except (OSError, UnicodeError, StopIteration):
+    except OSError, UnicodeError, StopIteration:
         return False
 
 

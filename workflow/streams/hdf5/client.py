@@ -6,7 +6,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TypeVar, TypeVarTuple
 
 from workflow.data.types import Array
 from workflow.errors import BillowError, ConfigError, DataError
@@ -15,9 +14,6 @@ from workflow.streams.openpmd.step import Span
 from workflow.system.install import install_command
 from workflow.system.process.helper import HelperLost, HelperProcess
 from workflow.system.process.service import Service
-
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 
 ANSWER_S = 30.0  # request timeout; a damaged file can cause an infinite loop
 DATA_S = 300.0  # timeout for the data of one iteration
@@ -116,7 +112,7 @@ class FileClient:
             self._helper.close()
             self._helper = None
 
-    def _call(
+    def _call[*Arguments, T](
         self,
         timeout_s: float,
         method: Callable[[FileService, *Arguments], T],

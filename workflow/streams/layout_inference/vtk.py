@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -25,7 +25,6 @@ from workflow.streams.readers.vtk import in_order
 from workflow.streams.vtk.remote import OF_MESH, RemoteFile, VtkStore, graph_cache
 from workflow.system.commands import billow_command
 
-T = TypeVar("T")
 SAMPLED = 6  # outputs from the first to the last
 NEGLIGIBLE = 1e-6  # of the largest component, in the direction that a flat mesh lacks
 BOOKKEEPING = re.compile(
@@ -223,7 +222,7 @@ def _sample(path: Path, engine: str, draft: Draft, meaning: str | None) -> list[
     return stores
 
 
-def _spread(items: Sequence[T]) -> list[T]:
+def _spread[T](items: Sequence[T]) -> list[T]:
     return [
         items[i] for i in np.unique(np.linspace(0, len(items) - 1, SAMPLED).round().astype(int))
     ]

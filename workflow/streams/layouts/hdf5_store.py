@@ -64,7 +64,7 @@ class Hdf5Store(FileStore):
                 self._gaps.pop(oldest, None)
             try:
                 self._open[name] = self._file[name or "/"]
-            except (KeyError, OSError, RuntimeError):  # also a broken link
+            except KeyError, OSError, RuntimeError:  # also a broken link
                 return None
         return self._open[name]
 
@@ -117,7 +117,7 @@ class Hdf5Store(FileStore):
                     self.close()
                     self._file = open_hdf5(self._path)
                 return self._read_once(name, where)
-            except (OSError, RuntimeError):
+            except OSError, RuntimeError:
                 self._watch = ChangeWatch()
                 time.sleep(RETRY_S)
         self._growing = False  # the fault is no matter of timing

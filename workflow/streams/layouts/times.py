@@ -116,7 +116,7 @@ def _date_s(text: str, calendar: str) -> float:
         with warnings.catch_warnings(action="ignore"):  # about the years before 1
             date = cftime.num2date(0, f"seconds since {full}", calendar, has_year_zero=year_zero)
             days = date.toordinal()
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return 0.0
     seconds = 3600 * date.hour + 60 * date.minute + date.second + date.microsecond / 1e6
     return float((days + 1) * DAY_S + seconds)

@@ -38,7 +38,7 @@ class ZarrStore(FileStore):
             try:  # consolidated metadata is stale while a store grows
                 root = zarr.open_group(path, mode="r", use_consolidated=False)
                 self._nodes = {"": root, **dict(root.members(max_depth=None))}
-            except (ValueError, FileNotFoundError):
+            except ValueError, FileNotFoundError:
                 array = zarr.open_array(path, mode="r")
                 self._nodes = {"": array, ONLY_ARRAY: array}
 

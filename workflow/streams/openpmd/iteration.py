@@ -13,7 +13,6 @@ import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
-from typing import TypeVar
 
 import numpy as np
 
@@ -45,7 +44,6 @@ from workflow.streams.openpmd.step import Span, StreamStep, StreamWarnings, read
 BOOLEAN = "__is_boolean__"  # prefix with which openPMD-api marks boolean attributes
 BOOKKEEPING = ("__openPMD_", "__billow_")  # attributes that every writer regenerates
 BASE = base_path("variable_based", 0)
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -449,7 +447,7 @@ def _selections(plans: Sequence[ReadPlan | Dropped]) -> Iterator[tuple[str, Comp
             yield from plan.items()
 
 
-def _changed(original: T, **attributes: object) -> T:
+def _changed[T](original: T, **attributes: object) -> T:
     """Return a shallow copy with other attributes; several times faster than `copy.copy`."""
     new = object.__new__(type(original))
     vars(new).update(vars(original), **attributes)

@@ -180,7 +180,7 @@ def _iterations(root: Path) -> int:
     """Return a closed archive's iteration count from zarr.json, or 0 if that is unreadable."""
     try:
         return int(json.loads((root / "iterations" / "zarr.json").read_text())["shape"][0])
-    except (OSError, ValueError, KeyError, TypeError, IndexError):
+    except OSError, ValueError, KeyError, TypeError, IndexError:
         return 0
 
 

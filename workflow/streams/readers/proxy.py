@@ -13,7 +13,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, TypeVarTuple
+from typing import TYPE_CHECKING, Any, Literal
 
 from workflow.data.arrays.ranges import Draw
 from workflow.data.types import Box, Dropped, Frame, Member, StreamState
@@ -46,8 +46,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
-Arguments = TypeVarTuple("Arguments")
 AdmissionWait = Literal["timed", "unlimited", "polled"]
 
 CHECK_S = 0.2  # interval between writer liveness checks while waiting for data
@@ -184,7 +182,7 @@ class ProxyReader:
         )
         return self._held
 
-    def call(
+    def call[*Arguments, T](
         self, method: Callable[[ReaderService, *Arguments], ReaderReport[T]], *arguments: *Arguments
     ) -> T:
         """Run a method on the held iteration in the helper process.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from workflow.data.arrays.ranges import Draw
 from workflow.data.types import Box, Dropped, Frame, Member, StreamState
@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
     from workflow.streams.readers.adios import AdiosReader
 
-T = TypeVar("T")
 
 READ_AHEAD_BYTES = 2**22  # a smaller transfer is not worth the risk of making it in vain
 
@@ -57,7 +56,7 @@ class IterationHeader:
 
 
 @dataclass(frozen=True)
-class ReaderReport(Generic[T]):
+class ReaderReport[T]:
     """The result of a call, and the reader's counters after it."""
 
     value: T
@@ -183,7 +182,7 @@ class ReaderService(Service):
             return None
         return tuple(records)
 
-    def _report(self, value: T) -> ReaderReport[T]:
+    def _report[T](self, value: T) -> ReaderReport[T]:
         assert self._reader is not None
         return ReaderReport(value, self._reader.stats())
 

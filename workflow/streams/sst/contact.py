@@ -137,7 +137,7 @@ def contact_problem(text: str) -> str:
         return "its address is incomplete (possibly still being written)"
     try:
         data = base64.b64decode(found[1], validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return "its address is truncated (possibly still being written)"
     if len(data) < 4 or data[0] != 0:
         return "" if len(data) >= 4 else "its address is truncated (possibly still being written)"

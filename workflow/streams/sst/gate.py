@@ -133,7 +133,7 @@ class Gate:
             return True
         try:
             fcntl.lockf(self._file, operation, 1, byte)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return False
         except OSError as e:
             self.problem = f"{self._path} cannot be locked ({e.strerror})"

@@ -153,7 +153,7 @@ class WriterStatusFile:
     def _stored(self) -> dict[str, Any]:
         try:
             facts = json.loads(self.file.read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return {}
         return facts if isinstance(facts, dict) else {}
 
@@ -244,7 +244,7 @@ class ReaderStatusFile:
         port = writer_port(self.file.parent.with_suffix(".sst"))
         try:
             found = psutil.Process().net_connections("tcp4")
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             return []
         return [(c.raddr.port, c.laddr.port) for c in found if c.raddr and c.raddr.port == port]
 
@@ -335,7 +335,7 @@ def _read_status_files(folder: Path) -> Iterator[_ListedReader]:
             ports = {(ours, theirs) for ours, theirs in facts.get("ports", ())}
             watch = ProcessWatch(pid, born) if host == machine_id() else ConnectionWatch(ports)
             yield _ListedReader(ReaderPhase(phase), watch, ports)
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             continue  # it is being removed
 
 

@@ -66,7 +66,7 @@ class RunStatusFile:
                 for folder, run in facts.get("runs", {}).items()
             }
             return RunNotice(returns=facts["returns"] is True, why=str(facts["why"]), runs=runs)
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):
+        except OSError, ValueError, KeyError, TypeError, AttributeError:
             return None
 
     def write(self, notice: RunNotice) -> None:

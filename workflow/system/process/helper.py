@@ -17,7 +17,7 @@ import subprocess
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Generic, TypeVar, TypeVarTuple
+from typing import Any
 
 import psutil
 
@@ -29,10 +29,6 @@ from workflow.system.process.signals import STOPS
 from workflow.system.process.spawn import spawn
 from workflow.system.processes import PYTHON, is_alive, reserve_standard_descriptors
 
-S = TypeVar("S", bound=Service)
-R = TypeVar("R")
-Arguments = TypeVarTuple("Arguments")
-
 EXIT_S = 5.0  # time for a process to end once its channel has closed
 JOB_CONTROL = {signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU}
 
@@ -41,7 +37,7 @@ class HelperLost(BillowError):
     """A helper process has ended. The message says how, as in "killed by signal 9"."""
 
 
-class HelperProcess(Generic[S]):
+class HelperProcess[S: Service]:
     """A process that serves one `Service`.
 
     Calls are answered in order. `call` waits for the reply; after `submit`, the caller can do other
@@ -132,7 +128,7 @@ class HelperProcess(Generic[S]):
             start_new_session=self._mode == "detached",
         )
 
-    def call(
+    def call[*Arguments, R](
         self,
         method: Callable[[S, *Arguments], R],
         *arguments: *Arguments,
@@ -151,11 +147,13 @@ class HelperProcess(Generic[S]):
         result: R = self.result()
         return result
 
-    def submit(self, method: Callable[[S, *Arguments], object], *arguments: *Arguments) -> None:
+    def submit[*Arguments](
+        self, method: Callable[[S, *Arguments], object], *arguments: *Arguments
+    ) -> None:
         """Start a call. If the process has ended, `result` reports that."""
         self.deliver(self.prepare(method, *arguments))
 
-    def prepare(
+    def prepare[*Arguments](
         self, method: Callable[[S, *Arguments], object], *arguments: *Arguments
     ) -> SharedMemoryBuffer:
         """Copy a call into shared memory, to be passed to `deliver` or `withdraw` later."""

@@ -29,7 +29,7 @@ def main() -> None:
     code = 0
     try:
         _serve(service_path, int(channel_fd), detached=detached)
-    except (EOFError, ConnectionError):
+    except EOFError, ConnectionError:
         pass  # the owner has left
     except Exception:
         traceback.print_exc()

@@ -9,9 +9,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
-T = TypeVar("T")
 WARNINGS = (signal.SIGUSR1, signal.SIGUSR2)  # with which schedulers announce a time limit
 STOPS = (signal.SIGINT, signal.SIGTERM, *WARNINGS)
 REPEAT_S = 0.2  # `timeout` signals a process and then its group: that is one request
@@ -53,7 +52,7 @@ class StopRequests:
             raise StopWaiting
         self.then()
 
-    def wait_for(self, items: Iterator[T]) -> T | None:
+    def wait_for[T](self, items: Iterator[T]) -> T | None:
         """Return the next item, or None at the end or on a stop request."""
         self.waiting = True
         try:

@@ -190,7 +190,7 @@ class Connector:
 
     def _check_repeatability(
         self, nodes: Sequence[ActorHandle], example: Any
-    ) -> Generator[Request, list[Any], None]:
+    ) -> Generator[Request, list[Any]]:
         """Refuse exact votes if most learners cannot repeat their own gradient."""
         is_learner = [node.kind == "learner" for node in nodes]
         arguments = [(example if learner else None,) for learner in is_learner]
@@ -206,7 +206,7 @@ class Connector:
     def _round_alike(self, environments: frozenset[str]) -> bool:
         return len(environments) == 1 or environments <= self._compatible
 
-    def _check_rounding(self, survey: Survey) -> Generator[Request, list[Any], None]:
+    def _check_rounding(self, survey: Survey) -> Generator[Request, list[Any]]:
         """Refuse learners whose weights would differ after an update, although none is faulty."""
         trial = Request("try_optimizer", [()] * len(survey.nodes), alike=True)
         digests = yield trial

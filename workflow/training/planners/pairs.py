@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
-Rank = TypeVar("Rank", bound=Hashable)
-Pair = tuple[Rank, Rank]
+type Pair[Rank: Hashable] = tuple[Rank, Rank]
 
 
-def opponents(pairs: Iterable[Pair[Rank]], rank: Rank) -> set[Rank]:
+def opponents[Rank: Hashable](pairs: Iterable[Pair[Rank]], rank: Rank) -> set[Rank]:
     """Return the ranks that form a pair with this one."""
     return {other for pair in pairs if rank in pair for other in pair} - {rank}
 
 
-def disjoint(pairs: Iterable[Pair[Rank]]) -> list[Pair[Rank]]:
+def disjoint[Rank: Hashable](pairs: Iterable[Pair[Rank]]) -> list[Pair[Rank]]:
     """Return pairs without a common rank. At least as many ranks are faulty."""
     found: list[Pair[Rank]] = []
     seen: set[Rank] = set()
@@ -26,14 +24,16 @@ def disjoint(pairs: Iterable[Pair[Rank]]) -> list[Pair[Rank]]:
     return found
 
 
-def must_be_faulty(pairs: Collection[Pair[Rank]], rank: Rank, tolerated: int) -> bool:
+def must_be_faulty[Rank: Hashable](
+    pairs: Collection[Pair[Rank]], rank: Rank, tolerated: int
+) -> bool:
     """Return whether more than `tolerated` ranks would be faulty if this one were not."""
     against = opponents(pairs, rank)
     elsewhere = disjoint(pair for pair in pairs if against.isdisjoint(pair))
     return bool(against) and len(against) + len(elsewhere) > tolerated
 
 
-def cover(pairs: Iterable[Pair[Rank]], candidates: Sequence[Rank]) -> list[Rank]:
+def cover[Rank: Hashable](pairs: Iterable[Pair[Rank]], candidates: Sequence[Rank]) -> list[Rank]:
     """Return a few of the candidates that touch all pairs that any does. Later ones win ties."""
     left = [pair for pair in pairs if any(rank in candidates for rank in pair)]
     chosen: list[Rank] = []
@@ -44,7 +44,7 @@ def cover(pairs: Iterable[Pair[Rank]], candidates: Sequence[Rank]) -> list[Rank]
     return chosen
 
 
-def largest_component(pairs: Iterable[Pair[Rank]]) -> set[Rank]:
+def largest_component[Rank: Hashable](pairs: Iterable[Pair[Rank]]) -> set[Rank]:
     """Return the largest set of ranks that the pairs connect."""
     components: dict[Rank, set[Rank]] = {}
     for first, second in pairs:

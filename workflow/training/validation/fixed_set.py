@@ -198,8 +198,8 @@ def _middle_tile(sample: Sample, tiles: Tiles | None) -> Sample:
         return sample
     boxes = make_tiles(sample.box.domain, tiles)
     box = next(one for one in boxes if all(place == n // 2 for _, place, n in one.tile))
-    cells = [slice(*box.spans[axis][:2]) for axis in box.axes[::-1]]
-    cut = {name: np.array(sample.arrays[name][..., *cells]) for name in large}
+    cells: Any = (..., *(slice(*box.spans[axis][:2]) for axis in box.axes[::-1]))
+    cut = {name: np.array(sample.arrays[name][cells]) for name in large}
     return replace(sample, box=box, arrays={**sample.arrays, **cut})
 
 
