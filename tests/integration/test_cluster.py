@@ -12,6 +12,7 @@ import pytest
 import yaml
 
 import billow
+from tests.support import parts
 from tests.support.gpu import with_stand_in
 from tests.support.pages import CHROMIUM
 from tests.support.runs import SMALL, with_numpy_learner
@@ -180,6 +181,40 @@ def test_warpx_on_one_node_trains_learners_on_the_other(site):
     assert (summary["iterations"], summary["frames_seen"], summary["frames_lost"]) == (12, 48, 0)
     assert summary["loss_last"] < summary["loss_first"]
     assert ({*hosts(folder, "transform")}, {*hosts(folder, "learner")}) == ({"n1"}, {"n2"})
+    assert_nothing_left(site)
+
+
+WAVE_SOLVER = """
+import os, sys
+if os.environ["SLURM_PROCID"] != "0":
+    sys.exit()
+sys.path.append({!r})
+import billow
+from tests.support.parts import wave
+
+with billow.Writer("wave.sst") as writer:
+    for step in range(80):
+        writer.write(step, dict(u=wave(step)))
+"""
+
+
+@pytest.mark.release
+def test_readers_on_two_hosts_take_parts_and_train_a_model_of_the_whole(site):
+    (site.cwd / "solver.py").write_text(WAVE_SOLVER.format(str(ROOT)))
+    config = parts.config_of("wave.sst", {"x": 2, "y": 4})
+    config["transforms"] |= {"count": 2, "boxes_per_actor": 1}
+    (site.cwd / "parts.yaml").write_text(yaml.safe_dump(config))
+    options = ["--nodes", 2, "--no-check", "--simulation", "python solver.py"]
+    options += ["--simulation-tasks", 2]  # readers go to the nodes of the simulation
+    options += ["limits.steps_after_end=200", "source.stream.open_timeout_s=200"]
+    folder, _ = submit(site, "parts.yaml", *options)
+    summary = finish(folder)
+    assert sorted(hosts(folder, "transform")) == [*NODES]
+    assert (summary["iterations"], summary["frames_lost"]) == (80, 0)
+    assert f"{80 * 6} skipped on purpose" in site.billow("logs", folder)
+    now, later = parts.wave(90), parts.wave(91)
+    predicted = billow.load_model(folder)(now[None, None].astype("float32"))[0, 0]
+    assert abs(predicted - later).mean() < abs(now - later).mean() / 2
     assert_nothing_left(site)
 
 
