@@ -76,6 +76,7 @@ from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.routes import writer_address
 from workflow.streams.sst.tuning import TUNABLES, reader_environment, release_freed_memory
 from workflow.system import gpus as gpu_variables
+from workflow.system.backoff import Backoff
 from workflow.system.garbage import PausingCollection, resume_collection
 from workflow.system.limits import check_limits
 from workflow.system.network import INTERFACE, LOOPBACK, is_loopback, local_addresses
@@ -212,6 +213,7 @@ class _Actor:
         results: list[Any] = []
         found: list[Any] = []
         until = latest = time.monotonic() + wait_s
+        pauses = Backoff(POLL_S / 10, POLL_S)
         while len(results) < most:
             began = time.monotonic()
             try:
@@ -227,10 +229,11 @@ class _Actor:
             if returned is not None:
                 results.append(returned[0])
                 found += returned[1:]
+                pauses.reset()
             if time.monotonic() > until:
                 break
             if returned is None:
-                time.sleep(POLL_S / 10 if results and not patient else POLL_S)
+                time.sleep(pauses.next_s() if results and not patient else POLL_S)
         found += [None] * (most * payloads - len(found))
         return (results or None, *found)
 

@@ -8,10 +8,13 @@ import time
 LONGEST_S = 0.1
 SEARCH_S = 10.0  # the longest pause between searches of a tree of folders
 SHARE = 0.1  # of the time waited so far
+BRIEF_S = 2e-3  # a poll takes much of a shorter pause
 
 
 class Backoff:
     """Lengthens the pauses during a wait, so that they prolong it by at most a tenth.
+
+    Pauses below `BRIEF_S` double instead.
 
     Args:
         shortest_s: The first pause.
@@ -26,7 +29,8 @@ class Backoff:
 
     def next_s(self) -> float:
         """Return the pause after a poll that found nothing."""
-        pause_s = max(self._shortest_s, min(SHARE * self._waited_s, self._longest_s))
+        grown_s = max(min(self._waited_s, BRIEF_S), SHARE * self._waited_s)
+        pause_s = max(self._shortest_s, min(grown_s, self._longest_s))
         self._waited_s += pause_s
         return pause_s
 

@@ -35,6 +35,7 @@ log = logging.getLogger(__name__)
 
 GRACE_S = 1.0  # for readers to find a producer's last iterations
 EXIT_S = 3.0  # time allowed to learn how a producer or reader exited
+LOOK_S = 0.05  # between looks at a producer that has readers, which would also report its loss
 
 
 class SourceSupervisor:
@@ -75,6 +76,7 @@ class SourceSupervisor:
         self._timeout_s = config.source.stream.open_timeout_s  # for connecting
         self._extra_steps = 0  # from replay, while the producer was lost
         self._logged_generation = 0  # the last whose loss was logged
+        self._looks = Backoff(LOOK_S, LOOK_S)
         self._counted: Contact | None = None  # the last stream whose unsent outputs were counted
         self._counted_in: ArrivalOrder | None = None  # the generation that has its count
         self._warned_of_stalls: set[str] = set()  # by the missing secondary streams
@@ -121,14 +123,18 @@ class SourceSupervisor:
     def watch(self) -> None:
         """Check the connection, the producer and stalls, and keep training during an outage."""
         ingest = self._ingest
-        ingest.status.producer_state = self.source.final_state()
+        is_flowing = ingest.opened() and ingest.in_flight.begun and not ingest.status.over()
+        looks_at_producer = self._looks.is_due() or not is_flowing
+        if looks_at_producer:
+            ingest.status.producer_state = self.source.final_state()
         if ingest.opened():
             self._deadline = time.monotonic() + self._timeout_s  # for replacement readers
             self.needs_no_writer = False
         elif not ingest.over():
             self._find_contact()
         self._check_handshake()
-        self._watch_producer()
+        if looks_at_producer:
+            self._watch_producer()
         self._watch_stall()
         self._count_unsent_outputs()
         broken = ingest.over() and ingest.status.state is StreamState.PRODUCER_LOST

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from workflow.data.types import Member
 from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.output_count import OutputCount
-from workflow.streams.layouts.outputs import Output
 from workflow.streams.openpmd.step import StreamWarnings
 
 if TYPE_CHECKING:
+    from workflow.streams.layouts.outputs import Output
     from workflow.streams.openpmd.iteration import Iteration
 
 MAX_LISTED = 10_000  # outputs of a source, from which the samples of later ones are estimated

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
+from typing import TYPE_CHECKING
 
-from workflow.streams.layouts.outputs import Output
+if TYPE_CHECKING:
+    from workflow.streams.layouts.outputs import Output  # loads pydantic
 
 SAME_TIME = 1e-3  # of the interval
 

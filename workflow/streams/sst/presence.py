@@ -290,6 +290,10 @@ class ReaderRegistry:
         """Return whether a reader is waiting to be admitted."""
         return self._any(ReaderPhase.COMING)
 
+    def is_settled(self) -> bool:
+        """Return whether a reader is known to be connected, and none is waiting to be admitted."""
+        return self._any(ReaderPhase.INSIDE) and not self.coming()
+
     def count_unlisted_connections(self, contact: str) -> int:
         """Return how many connections to a contact on this host belong to no admitted reader."""
         connections = connections_to(contact) or set()

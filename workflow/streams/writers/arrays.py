@@ -164,7 +164,7 @@ class Writer:
             after=None if self._last is None else self._last.iteration,
         )
         layout = build_layout(series, [frame], "variable_based", last=self._last)
-        self._writer.put_layout(without_patches(layout))
+        self._writer.put_layout(without_patches(layout) if particles else layout)
         self._last = replace(layout, variables={})
         self._timer.start()
 

@@ -10,14 +10,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from workflow.data.arrays import scratch
 from workflow.data.types import Array, Frame, Missed, Series
 from workflow.errors import BillowError, StreamBroken
-from workflow.streams.openpmd.schema import Encoding, Layout
+from workflow.streams.openpmd.schema import AttributeSet, Encoding, Layout
 from workflow.system.process.channel import SharedMemoryBuffer
 from workflow.system.process.helper import HelperLost, HelperProcess
 from workflow.system.process.service import Service
@@ -136,6 +136,7 @@ class ProxyWriter:
         self._lock = threading.RLock()  # held during a call
         self._unanswered = False  # whether the helper owes a reply
         self._lent: list[Array] = []  # on disk, which the helper may still have to open
+        self._static: AttributeSet | None = None  # the attributes that the helper has
         self._closed = False
         self.is_open = False
         self._stats: Mapping[str, float] = {}
@@ -169,7 +170,11 @@ class ProxyWriter:
 
     def put_layout(self, layout: Layout, *, discarded: int = 0) -> None:
         """Publish one iteration after some that were discarded; see `AdiosWriter.put_layout`."""
-        self._call(WriterService.put_layout, layout, discarded)
+        is_known = layout.static is not None and layout.static is self._static
+        attributes = layout.varying if is_known else layout.attributes  # they outlast their step
+        news = replace(layout, attributes=attributes, static=None, varying={})
+        self._call(WriterService.put_layout, news, discarded)
+        self._static = layout.static
 
     def put_arrays(self, arrays: Mapping[str, Array]) -> None:
         """Publish one step without openPMD metadata; see `AdiosWriter.put_arrays`."""

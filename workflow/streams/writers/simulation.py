@@ -17,8 +17,8 @@ from pathlib import Path
 
 from workflow.errors import StreamBroken, StreamError
 from workflow.streams.openpmd.schema import Layout, VariableTypes
-from workflow.streams.sst.contact import writer_note_path
-from workflow.streams.sst.presence import contact_text
+from workflow.streams.sst.contact import contact_name, writer_note_path
+from workflow.streams.sst.presence import ReaderRegistry, contact_text
 from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import FIRST_RUN, RunNotice, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
@@ -66,6 +66,7 @@ class SimulationWriter:
         self._needs_reader = str(parameters.get("RendezvousReaderCount")) != "0"
         self._awaits_resume = awaits_resume and self._needs_reader
         self._note = RunStatusFile(path)
+        self._readers = ReaderRegistry(contact_name(path))
         self._steps = StepRange(path, pace)
         self._types = VariableTypes()
         self._old_note_at_s = self._find_old_note()
@@ -246,10 +247,11 @@ class SimulationWriter:
         """
         while self._await_reply(helper):
             self._has_had_reader = True
-            helper.admit_readers()
-            self._called_at = time.monotonic()
-            if not self._await_reply(helper):
-                break
+            if not (helper.stats()["has_reader"] and self._readers.is_settled()):
+                helper.admit_readers()
+                self._called_at = time.monotonic()
+                if not self._await_reply(helper):
+                    break
             if helper.stats()["has_reader"]:
                 self._log("")
                 return True
