@@ -30,7 +30,8 @@ def for_parts(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> dict[str
     """
     if "halo" not in about:
         raise ConfigError("--part needs a network that declares a finite reach in its traits.")
-    changed = {**about, "model": {k: v for k, v in about["model"].items() if k not in WHOLE_DOMAIN}}
+    model = {k: v for k, v in about["model"].items() if k not in WHOLE_DOMAIN}
+    changed = {**about, "model": model, "part": True}
     if check := changed.pop(SELF_CHECK, None):
         own = assemble(arrays, changed, cpu=True)
         changed |= record(own.model, lambda: own.network, [check["input"]])

@@ -33,11 +33,14 @@ def without_fills(array: Array, fills: Sequence[float], about: Mapping[str, Any]
     return tensor_without_fills(as_tensor(array), fills, about).numpy() if fills else array
 
 
-def tensor_without_fills(x: Tensor, fills: Sequence[float], about: Mapping[str, Any]) -> Tensor:
+def tensor_without_fills(
+    x: Tensor, fills: Sequence[float], about: Mapping[str, Any], *, cut_channels: int = 0
+) -> Tensor:
     """Return fields (batch, channels, *grid) with NaN for the fill values of an exported model.
 
     As in training, a value that `Mask` does not name is data if it lies within the range of its
-    channel. A uniform channel, such as a parameter, has no fill values.
+    channel. A uniform channel, such as a parameter, has no fill values. The first `cut_channels`
+    are only a part of their fields, and so may consist of nothing else.
     """
     if x.ndim < 3:
         return x
@@ -48,6 +51,9 @@ def tensor_without_fills(x: Tensor, fills: Sequence[float], about: Mapping[str, 
         low = x.masked_fill(others, math.inf).amin(grid, keepdim=True)
         high = x.masked_fill(others, -math.inf).amax(grid, keepdim=True)
         is_fill = low <= high  # the channel has other values
+        if cut_channels:
+            is_cut = torch.arange(x.shape[1], device=x.device) < cut_channels
+            is_fill = is_fill | is_cut.reshape(-1, *(1 for _ in grid))
         if not is_named:
             is_fill = is_fill & ((low > fill) | (high < fill))
         x = x.masked_fill(cells & is_fill, math.nan)

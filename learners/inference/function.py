@@ -128,7 +128,12 @@ class PhysicalFunction:
 
     def _without_fills(self, inputs: Tensors) -> Tensors:
         about = self._trained.about
-        return {name: tensor_without_fills(x, self._fills, about) for name, x in inputs.items()}
+        masked = {}
+        for name, x in inputs.items():
+            is_cut = name == INPUT and about.get("part")
+            fields = x.shape[1] - self.parameters.appended_to(name) if is_cut else 0
+            masked[name] = tensor_without_fills(x, self._fills, about, cut_channels=fields)
+        return masked
 
     def _hidden(self, inputs: Tensors) -> Tensors:
         return {

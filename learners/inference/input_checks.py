@@ -41,7 +41,7 @@ class InputCheck:
     ) -> None:
         self._contract = trained.contract
         self._samples = {name: array.shape[1:] for name, array in trained.examples.items()}
-        self._takes_parts = trained.takes_parts
+        self._takes_parts = bool(trained.about.get("part"))
         self._conserves = bool(trained.about.get("model", {}).get("conserved"))  # needs no code
         self._needs = needs
         self._parameters = parameters

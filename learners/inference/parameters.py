@@ -83,6 +83,11 @@ class ParameterInputs:
         others = {name: array for name, array in arrays.items() if name not in names}
         return self.complete(others, named, time_s)
 
+    def appended_to(self, array: str) -> int:
+        """Return how many of an array's last channels hold parameters."""
+        stages = (stage for stage in self._stages if stage.appends and stage.array == array)
+        return sum(len(stage.names or ()) + stage.time for stage in stages)
+
     def takes(self, name: str) -> bool:
         """Return whether the model takes a parameter, or might."""
         return name in self.names or any(stage.names is None for stage in self._stages)

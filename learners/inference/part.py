@@ -54,7 +54,7 @@ def _without_domain(model: CallableModel, is_divided: Sequence[bool]) -> Callabl
         raise DataError("part: this graph is for the whole domain. Export it with --part.")
     changed = copy.copy(model)
     vars(changed).pop("function", None)  # which is cached for the other model
-    vars(changed).update(model=own, takes_parts=True)
+    vars(changed).update(model=own, about={**model.about, "part": True})
     return changed
 
 

@@ -66,7 +66,6 @@ class Surrogate:
         moments: The normaliser's statistics.
         follower: Loads the later checkpoints, if the model came from a run folder.
         trust: The packages whose transforms may read a file for it.
-        takes_parts: Whether its inputs are known to be parts of a domain.
     """
 
     model: Any
@@ -77,7 +76,6 @@ class Surrogate:
     moments: Mapping[str, Array]
     follower: Follower | None = field(default=None, compare=False)
     trust: tuple[str, ...] = field(default=(), compare=False)
-    takes_parts: bool = False
 
     def __repr__(self) -> str:
         return describe_model(self, self.parameter_ranges)

@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 import torch
 import yaml
+from onnxruntime import InferenceSession
 
 import billow
 from learners.components.change_scale import update_change_scale
@@ -190,6 +191,32 @@ def test_an_export_states_its_halo_and_leaves_the_sums_to_the_caller(trained, tm
     slabs = [graph(state.take(range(y - 3, y + 27), 2, mode="wrap")) for y in range(0, 96, 24)]
     joined = np.concatenate([slab[:, :, 3:-3] for slab in slabs], axis=2)
     np.testing.assert_allclose(joined - (joined - state).mean(), whole, atol=1e-5)
+
+
+def with_land(time):
+    return np.where(np.arange(96)[:, None] < 40, -9999.0, wave(time))
+
+
+@pytest.mark.parametrize("form", ["run", "graph", "script"])
+def test_a_part_that_holds_only_fill_values_is_masked(tmp_path, form):
+    path = write_blocks(tmp_path / "u.bp5", map(with_land, range(12)))
+    config = config_of(path, {"x": 1}, conserved=[])
+    config["replay"]["augment"] = []
+    run = billow.run(config, out=tmp_path / "run", inline=True)
+    state = np.float32(with_land(20))[None, None]
+    whole = billow.load_model(run)(state)
+    np.testing.assert_equal(np.isnan(whole), state == -9999)
+    if form == "run":
+        joined = in_parts(billow.load_model(run), state, [[0, 10, 30, 96], [0, 64]])
+        np.testing.assert_allclose(joined, whole, atol=1e-5)
+    elif form == "graph":
+        session = InferenceSession(billow.export(run, tmp_path / "part.onnx", part=True))
+        assert np.isnan(session.run(None, {"input": state[:, :, 7:33]})[0]).all()
+    else:
+        script = torch.jit.load(
+            billow.export(run, tmp_path / "part.pt", format="torchscript", part=True)
+        )
+        assert script(torch.tensor(state[:, :, 7:33])).isnan().all()
 
 
 def test_a_part_without_its_halo_or_its_sums_is_refused(trained):
