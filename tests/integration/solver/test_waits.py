@@ -21,9 +21,11 @@ from tests.support.command_line import wait_until
 from tests.support.solvers import CONFIG, start_in, start_writer, write_config
 from workflow import streams
 from workflow.driver.source.departure import Departure
+from workflow.streams.sst.presence import ReaderRegistry
 from workflow.streams.sst.run_status import FIRST_RUN, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.writers import simulation
+from workflow.streams.writers.proxy import ProxyWriter
 from workflow.system.process.stop_listener import StopListener
 
 pytestmark = pytest.mark.medium
@@ -181,6 +183,31 @@ def test_a_failure_of_the_engine_costs_only_outputs(fault, monkeypatch, caplog):
             time.sleep(0.5)
             writer.write(3, FIELD)
             assert kit.wait_for(reader.poll, "an output").iteration == 3
+
+
+def test_a_write_waits_for_the_helper_only_while_readers_come_or_go(monkeypatch):
+    admissions = []
+    admit = ProxyWriter.admit_readers
+    monkeypatch.setattr(ProxyWriter, "admit_readers", lambda self: admissions.append(admit(self)))
+
+    def receive(reader):
+        arrival = kit.wait_for(reader.poll, "an output")
+        arrival.release()
+        return arrival.iteration
+
+    with ExitStack() as stack:
+        writer, first = open_with_reader(stack)
+        admissions.clear()
+        for step in range(5):
+            writer.write(step, FIELD)
+            assert receive(first) == step
+        assert not admissions
+        first.close()
+        options = {"name": "b", "apart": True, "admission": "polled"}
+        with closing(streams.open_reader("sst", "state.sst", **options)) as second:
+            kit.wait_for(ReaderRegistry("state").coming, "the second reader")
+            writer.write(5, FIELD)
+            assert receive(second) == 5
 
 
 @pytest.mark.parametrize("first", ["viewer", "run"])

@@ -99,6 +99,40 @@ def test_a_refused_step_leaves_the_file_usable(tmp_path, step, fields, message):
 
 
 @pytest.mark.medium
+def test_a_stream_has_the_metadata_of_a_file_when_its_records_change(tmp_path):
+    script = """
+import sys, billow, numpy as np
+u, x = np.ones((4, 6)), np.full((3, 2), 0.5)
+with billow.Writer(sys.argv[1], spacing=(0.5, 2), units={"E": "V/m", "u": 3.0}) as writer:
+    for step in range(12):
+        fields = {"u": u * step} | ({"E": (u, -u)} if step // 3 == 1 else {})
+        particles = {"e": {"position": x}} if step in (7, 8) else None
+        writer.write(step, fields, particles=particles, parameters={"a": step // 2})
+"""
+    options = {"cwd": tmp_path, "env": python_environment()}
+    subprocess.run([sys.executable, "-c", script, "a.bp5"], check=True, **options)
+    with subprocess.Popen([sys.executable, "-c", script, "a.sst"], **options):
+        streamed, _ = read(tmp_path / "a.sst")
+    stored, _ = read(tmp_path / "a.bp5")
+    assert [frame.parameters["a"] for frame in streamed] == [step // 2 for step in range(12)]
+    assert streamed[4].units["E/x"].dimension == ELECTRIC_FIELD
+    assert {frame.units["u"].si for frame in streamed} == {3.0}
+    for live, saved in zip(streamed, stored, strict=True):
+        np.testing.assert_equal(dict(live.arrays), dict(saved.arrays))
+        assert (live.units, live.time_s) == (saved.units, saved.time_s)
+        assert live.box.bounds_m == saved.box.bounds_m
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("module", ["writers.gated", "readers.adios"])
+def test_the_helpers_of_a_stream_load_no_needless_library(module):
+    script = f"import sys, workflow.streams.{module}; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()
+    assert "adios2" in loaded
+    assert not {"pydantic", "numpy.random"}.intersection(loaded)
+
+
+@pytest.mark.medium
 @pytest.mark.parametrize(("name", "fails"), [("a.sst", False), ("a.sst", True), ("a.bp5", True)])
 def test_all_steps_arrive_and_an_exception_is_no_normal_end(tmp_path, name, fails):
     script = f"""

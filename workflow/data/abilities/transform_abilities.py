@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 Shape = tuple[int | None, ...] | None  # see `Transform.makes`
 # Makes a normalised batch from raw arrays (samples, ...), the moments and the batch's generator.
-Sampler = Callable[
+type Sampler = Callable[
     [Mapping[str, Array], Mapping[str, Array], np.random.Generator], dict[str, Array]
 ]
 

@@ -20,6 +20,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from filelock import SoftFileLease
+
 from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
 from workflow.streams.sst.access import NewListeners
 from workflow.streams.sst.routes import NUMBER, integer_attributes, writer_address
@@ -102,8 +104,6 @@ def id_in_contact(contact: str, attribute: int = NUMBER) -> int | None:
 
 def claim(stream: str, number: int) -> bool:
     """Claim an ID for this process; return False if another live reader has it."""
-    from filelock import SoftFileLease  # slow to import, and a writer has no use for it
-
     mine = {
         "number": number,
         "pid": os.getpid(),

@@ -166,6 +166,8 @@ class ProxyWriter:
             if self._unanswered and not self._helper.wait(0.0):
                 return False
             self._finish_call()
+            if self._helper.wait(0.0):  # it owes no reply, so it has exited
+                raise self._exit_error()
             return True
 
     def put_layout(self, layout: Layout, *, discarded: int = 0) -> None:
