@@ -24,6 +24,7 @@ TAKE_MINUTES = {
     "diagnosis",
     "large_simulation",
     "parts",
+    "peers",
     "stages",
     "whole_job",
 }
