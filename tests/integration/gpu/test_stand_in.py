@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+import torch
 
 from tests.support import gpu
 from tests.support.plugins.bad_hardware import waves_config
@@ -72,4 +73,4 @@ def test_a_gpu_that_pytorch_cannot_use_ends_the_run(command):
     hidden = {"usable": False, "code": 3, "CUDA_VISIBLE_DEVICES": "2"}
     said = command("run", "small.yaml", "learners.count=1", "--plain", **hidden)
     assert "holds GPU 2, but PyTorch" in said
-    assert "is built for the CPU only" in said
+    assert ("cannot use it" if torch.version.cuda else "is built for the CPU only") in said

@@ -58,7 +58,8 @@ def downloaded_rows(tab, name):
 
 
 def settle(tab):
-    until(lambda: tab.evaluate("since > 0 && !asking"))
+    """Wait for a whole poll with the present settings. One under way may have older ones."""
+    until(lambda: tab.evaluate("since > 0 && !asking && turn().then(() => true)"))
 
 
 def on_display(tab):
