@@ -194,11 +194,15 @@ class Part:
 
     def change_sums(self, output: Array, state: Array) -> Array:
         """Return the integrals of the conserved channels' change, and those of the cells' sizes."""
-        conserved = self.conserved
         own = [slice(low, -high or None) for low, high in self.halo]
         latest = latest_frame(state[..., *own], self._whole.input_frames, output.shape[1])
-        change = np.subtract(output[:, conserved], latest[:, conserved], dtype=np.float64)
-        weights = functools.reduce(np.multiply.outer, self._weights) * ~np.isnan(change)
-        grid = tuple(range(2, change.ndim))
-        sums = [np.nansum(x, axis=grid, keepdims=True) for x in (weights * change, weights)]
-        return np.stack(sums)
+        sizes = functools.reduce(np.multiply.outer, self._weights)
+        sums = np.zeros((2, len(output), len(self.conserved), *(1 for _ in own)))
+        for sample, place in np.ndindex(sums.shape[1:3]):  # one field at a time saves memory
+            at = sample, self.conserved[place]
+            change = np.subtract(output[at], latest[at], dtype=np.float64)
+            change *= sizes
+            is_valid = ~np.isnan(change)
+            sums[0, sample, place] = change.sum(where=is_valid)
+            sums[1, sample, place] = sizes.sum(where=is_valid)
+        return sums

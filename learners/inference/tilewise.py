@@ -35,16 +35,17 @@ def predict_on_disk(model: CallableModel, arrays: Any) -> Array | None:
     parts = _parts(model, state.shape)
     if not parts or any(array.ndim == state.ndim for array in others.values()):
         return None
-    output, sums = None, []
+    output, sums = None, np.zeros(())
     for cells, part in parts:
         with_halo = state[..., *np.ix_(*part.cells)]
         own = part.unconstrained(with_halo, others)
         if output is None:
             output = scratch.create((*own.shape[:2], *state.shape[2:]), own.dtype)
         output[:, :, *cells] = own
-        sums.append(part.change_sums(own, with_halo))
+        sums = sums + part.change_sums(own, with_halo)
+        del own, with_halo
     assert output is not None
-    shifts = mean_change(np.sum(sums, axis=0)).swapaxes(0, 1)
+    shifts = mean_change(sums).swapaxes(0, 1)
     for channel, shift in zip(part.conserved, shifts, strict=True):
         output[:, channel] -= shift
     return output
