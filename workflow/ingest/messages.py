@@ -62,6 +62,7 @@ class IterationInfo:
     position: int | None = None  # in the stream, if the engine counts its steps
     occurrence: int = 1  # how often this reader has seen its number
     steps: Sequence[int] = ()  # the writer's step, and the empty ones just before it
+    following: int = 0  # iterations of its burst, which the reader already has
 
 
 @dataclass(kw_only=True)
@@ -74,6 +75,11 @@ class PollResult:
     iteration: IterationInfo | None = None
     idle_s: float = 0.0  # for which the reader had found no iteration
     transformed: TransformResult | None = None  # if the reader has already processed its boxes
+
+    @property
+    def has_more(self) -> bool:
+        """Whether the next call has a result at once; see `Executor.gather`."""
+        return bool(self.transformed and self.iteration and self.iteration.following)
 
 
 @dataclass(kw_only=True)

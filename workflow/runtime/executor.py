@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from multiprocessing import connection
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from workflow.data.arrays.stored import LocalSource, Source
@@ -25,6 +26,7 @@ from workflow.system.backoff import Backoff
 from workflow.system.device_errors import is_device_error
 
 FIRST_PAUSE_S = 2e-4  # of an inline run that has nothing to do
+WAKEABLE_S = 0.05  # a pause that the arrival of data ends
 
 
 @dataclass(eq=False, kw_only=True)
@@ -254,7 +256,8 @@ class Executor(Protocol):
         """Call a method repeatedly and collect up to `most` results in one round trip.
 
         This is for data that arrives faster than remote calls can be made. The call returns once
-        no further result follows at once or, if it is `patient`, after `wait_s` seconds.
+        no further result follows at once or, if it is `patient`, after `wait_s` seconds. Inline,
+        where nothing may depend on timing, only a result that `has_more` is followed by another.
 
         Returns:
             A future whose result lists the metadata of each call, or is None if nothing arrived
@@ -383,6 +386,19 @@ class HoldsProducers(Protocol):
     def close_producers(self) -> None: ...
 
 
+def pause_polling(actors: Sequence[Any], pause_s: float, *, at_most_s: float) -> None:
+    """Sleep after the polls of some actors have found nothing.
+
+    An actor may have a method `fileno`, whose descriptor becomes readable when data arrives. If all
+    return one, the pause lasts until then.
+    """
+    descriptors = [actor.fileno() for actor in actors if hasattr(actor, "fileno")]
+    if actors and len(descriptors) == len(actors) and None not in descriptors:
+        connection.wait(descriptors, min(max(pause_s, WAKEABLE_S), at_most_s))
+    else:
+        time.sleep(max(0.0, min(pause_s, at_most_s)))
+
+
 class InlineExecutor:
     """Runs all actors synchronously in the calling thread. Seeded runs are reproducible.
 
@@ -392,6 +408,7 @@ class InlineExecutor:
 
     def __init__(self) -> None:
         self._dead: set[ActorHandle] = set()
+        self._late: dict[ActorHandle, Exception] = {}  # for the next `gather`
         self._worked = False  # since the last `wait`
         self._backoff = Backoff(FIRST_PAUSE_S)
         self._running: tuple[ActorHandle, str] | None = None
@@ -454,25 +471,35 @@ class InlineExecutor:
     ) -> ActorFuture:
         if node in self._dead:
             return self.call(node, method, payloads=payloads)
+        results: list[Any] = []
+        found: list[tuple[Any, ...]] = []
         self._running = node, method
         try:
-            returned = getattr(node.engine, method)(*arguments)
+            if node in self._late:
+                raise self._late.pop(node)
+            while returned := getattr(node.engine, method)(*arguments):
+                results.append(returned[0])
+                found.append(tuple(returned[1:]))
+                if len(results) == most or not getattr(returned[0], "has_more", False):
+                    break
         except Exception as e:  # deferred to `result`, as for a remote call
             self._worked |= isinstance(e, IterationSkipped)
-            return ActorFuture(node=node, method=method, reference=_Raised(e), payloads=())
+            if not results:
+                return ActorFuture(node=node, method=method, reference=_Raised(e), payloads=())
+            self._late[node] = e
         finally:
             self._running = None
-        result, *rest = returned or (None,)
-        results = [result] if returned else None
-        if results:
-            self._worked = True
-        return ActorFuture(node=node, method=method, reference=results, payloads=(tuple(rest),))
+        self._worked |= bool(results)
+        return ActorFuture(
+            node=node, method=method, reference=results or None, payloads=tuple(found)
+        )
 
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
         if self._worked:
             self._backoff.reset()
         elif timeout_s > 0:
-            time.sleep(min(timeout_s, self._backoff.next_s()))
+            actors = [call.node.engine for call in calls]
+            pause_polling(actors, self._backoff.next_s(), at_most_s=timeout_s)
         self._worked = False
         return list(calls)
 

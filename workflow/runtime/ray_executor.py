@@ -51,6 +51,7 @@ from workflow.runtime.executor import (
     SharedArgument,
     describe_process,
     flatten,
+    pause_polling,
     unflatten,
 )
 from workflow.runtime.failed_starts import StartingActors
@@ -197,7 +198,7 @@ class _Actor:
         until = began + wait_s
         returned = invoke(bound, arguments)
         while returned is None and time.monotonic() < until:
-            time.sleep(POLL_S)
+            pause_polling([self.node], POLL_S, at_most_s=until - time.monotonic())
             began = time.monotonic()
             returned = invoke(bound, arguments)
         if self._meter is not None:
@@ -233,7 +234,8 @@ class _Actor:
             if time.monotonic() > until:
                 break
             if returned is None:
-                time.sleep(pauses.next_s() if results and not patient else POLL_S)
+                pause_s = pauses.next_s() if results and not patient else POLL_S
+                pause_polling([self.node], pause_s, at_most_s=until - time.monotonic())
         found += [None] * (most * payloads - len(found))
         return (results or None, *found)
 

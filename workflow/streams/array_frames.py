@@ -83,13 +83,7 @@ class FrameBuilder:
         after: int | None,
     ) -> tuple[Series, Frame]:
         """Return a step's metadata and frame, or raise DataError. `after` is the previous step."""
-        if not isinstance(step, int | np.integer) or not 0 <= step < 2**32:
-            raise DataError(f"step must be an integer from 0 to 2^32 - 1, got {step!r}.")
-        if after is not None and step <= after:
-            raise DataError(
-                f"Steps must increase, but {step} follows {after}. Write all arrays of a step in "
-                "one call."
-            )
+        time_s = self.time_of(step, time, after=after)
         axes = len(self._spacing) if self._spacing.ndim else None
         meshes = _meshes(fields, axes)
         names = {name.partition("/")[0] for name in meshes}
@@ -109,7 +103,6 @@ class FrameBuilder:
             description = self._describe(meshes, records, grid, beside, first=after is None)
             self._described = (form, *description)
         _, series, box = self._described
-        time_s = check_parameters({"time": step * self._dt if time is None else time})["time"]
         self._off_grid |= beside.keys()
         self._on_grid = (self._on_grid | names) - self._off_grid
         return series, Frame(
@@ -122,6 +115,17 @@ class FrameBuilder:
             parameters=parameters,
             dimensions=beside,
         )
+
+    def time_of(self, step: int, time: float | None, *, after: int | None) -> float:
+        """Return a step's time [s], or raise DataError if that or its number is invalid."""
+        if not isinstance(step, int | np.integer) or not 0 <= step < 2**32:
+            raise DataError(f"step must be an integer from 0 to 2^32 - 1, got {step!r}.")
+        if after is not None and step <= after:
+            raise DataError(
+                f"Steps must increase, but {step} follows {after}. Write all arrays of a step in "
+                "one call."
+            )
+        return check_parameters({"time": step * self._dt if time is None else time})["time"]
 
     def _describe(
         self,
@@ -180,7 +184,7 @@ def _numbers(name: str, given: Any, *, above: float = -math.inf) -> Array:
     raise ConfigError(f"{name} must be {kind}, for at most three axes; got {given!r}.")
 
 
-def _flatten(given: Any, what: str, prefix: str = "") -> dict[str, Array]:
+def flatten(given: Any, what: str, prefix: str = "") -> dict[str, Array]:
     """Return the arrays in nested dicts and sequences of components, by path."""
     if not isinstance(given, Mapping):
         raise DataError(f"{what} must be a dict of arrays by name, got {type(given).__name__}.")
@@ -192,7 +196,7 @@ def _flatten(given: Any, what: str, prefix: str = "") -> dict[str, Array]:
         if isinstance(value, tuple) and value and all(np.ndim(part) for part in value):
             value = _components(value)
         if isinstance(value, Mapping):
-            arrays |= _flatten(value, what, f"{name}/")
+            arrays |= flatten(value, what, f"{name}/")
             continue
         if np.ma.is_masked(value) and what == "fields":  # NaN marks invalid cells
             value = np.ma.filled(value.astype(np.result_type(value.dtype, np.float32)), np.nan)
@@ -216,7 +220,7 @@ def _components(parts: Any, prefix: str = "") -> dict[str, Any]:
 
 
 def _meshes(fields: Any, axes: int | None) -> dict[str, Array]:
-    given = _flatten({} if fields is None else fields, "fields")
+    given = flatten({} if fields is None else fields, "fields")
     for name, array in given.items():
         if not array.ndim or not array.size:
             raise DataError(f"Field '{name}' has shape {array.shape}. Pass numbers as parameters.")
@@ -301,7 +305,7 @@ def _warn_of_channels(given: Any, meshes: Mapping[str, Array]) -> None:
 
 def _particles(particles: Any) -> dict[str, Array]:
     records: dict[str, Array] = {}
-    for name, array in _flatten({} if particles is None else particles, "particles").items():
+    for name, array in flatten({} if particles is None else particles, "particles").items():
         depth = name.count("/")
         if depth == 1 and name.endswith(("/position", "/momentum")) and array.ndim == 1:
             records[f"{name}/x"] = array

@@ -25,7 +25,7 @@ from workflow.streams.sst.presence import ReaderRegistry
 from workflow.streams.sst.run_status import FIRST_RUN, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.writers import simulation
-from workflow.streams.writers.proxy import ProxyWriter
+from workflow.streams.writers.gathering import GatheringWriter
 from workflow.system.process.stop_listener import StopListener
 
 pytestmark = pytest.mark.medium
@@ -187,8 +187,10 @@ def test_a_failure_of_the_engine_costs_only_outputs(fault, monkeypatch, caplog):
 
 def test_a_write_waits_for_the_helper_only_while_readers_come_or_go(monkeypatch):
     admissions = []
-    admit = ProxyWriter.admit_readers
-    monkeypatch.setattr(ProxyWriter, "admit_readers", lambda self: admissions.append(admit(self)))
+    admit = GatheringWriter.admit_readers
+    monkeypatch.setattr(
+        GatheringWriter, "admit_readers", lambda self: admissions.append(admit(self))
+    )
 
     def receive(reader):
         arrival = kit.wait_for(reader.poll, "an output")

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 
 GRACE_S = 1.0  # for readers to find a producer's last iterations
 EXIT_S = 3.0  # time allowed to learn how a producer or reader exited
-LOOK_S = 0.05  # between looks at a producer that has readers, which would also report its loss
+LOOK_S = 0.25  # between looks at a producer that has readers, which would also report its loss
 
 
 class SourceSupervisor:

@@ -153,6 +153,10 @@ class StreamCursor:
             warnings=take_warnings(),
         )
 
+    def fileno(self) -> int | None:
+        """See `ProxyReader.fileno`. Other readers have to be polled."""
+        return self._reader.fileno() if isinstance(self._reader, ProxyReader) else None
+
     def _advance(self) -> float:
         """Hold the next iteration if there is one. Return the seconds for which there was none."""
         now = time.monotonic()
@@ -190,6 +194,7 @@ class StreamCursor:
             position=None if position is None else int(position),
             occurrence=1 + self._repeats[arrival.iteration],
             steps=range(first_step, last_step + 1),
+            following=int(stats.get("following", 0)),
         )
 
     def _check_tiles(self, arrival: Arrival) -> None:

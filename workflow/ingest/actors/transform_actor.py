@@ -149,6 +149,10 @@ class TransformActor:
             polled.iteration.usable = not missing
         return polled
 
+    def fileno(self) -> int | None:
+        """Return a descriptor that becomes readable when `poll` may find something, if any does."""
+        return self._cursor.fileno()
+
     def transform(self, request: TransformRequest) -> tuple[Any, ...]:
         """Read and transform boxes of the iteration that `poll` found.
 

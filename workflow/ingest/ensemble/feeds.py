@@ -56,11 +56,6 @@ class Output:
             pace=pace,
         )
 
-    def content_bytes(self) -> int:
-        """Return the size of the arrays, if `content` is the `Layout` itself."""
-        variables = self.content.variables.values()
-        return sum(block.nbytes for array in variables for _, block in array.blocks)
-
 
 class Feed(Protocol):
     """A source of outputs. `poll` returns the next or None; a failure raises BillowError.

@@ -72,7 +72,7 @@ class FeedService(Service):
             output = self._feed.poll()
             if output is not None:
                 reply.outputs.append(output)
-                size += output.content_bytes()
+                size += output.content.nbytes
                 until = min(until, time.monotonic() + GATHER_S)
                 backoff.reset()
             elif self._feed.state() in OVER:

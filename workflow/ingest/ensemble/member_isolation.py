@@ -62,7 +62,7 @@ class ResidentFeed(ProducerFeed):
             try:
                 while (output := super().poll()) is not None:
                     self._ahead.append(output)
-                    size_bytes += output.content_bytes()
+                    size_bytes += output.content.nbytes
                     until = until or time.monotonic() + AHEAD_S  # the first may compile kernels
                     if size_bytes > AHEAD_BYTES or time.monotonic() > until:
                         self._is_long = True

@@ -182,6 +182,8 @@ class InFlight:
         self.earlier = 0
         self.usual_slots: int | None = None
         self._stored_bytes = 0  # that the latest iteration had in slots, at most
+        self._burst_length = 1  # of the latest burst
+        self._following = 0  # iterations of it that are yet to arrive
         self._kept_bytes = 0  # in the samples of the latest finished one
         self.read_s = 0.0
         self.compute_s = 0.0
@@ -220,6 +222,9 @@ class InFlight:
     def arrived(self, info: IterationInfo) -> int:
         """Record an iteration that a reader found, and return its position in the stream."""
         position = self.order.report(info)
+        if not self._following:
+            self._burst_length = 1 + info.following
+        self._following = info.following
         if info.number <= self._skip_until:
             self._assigned.add(info.number)
         if info.number >= self._skip_until:
@@ -293,6 +298,8 @@ class InFlight:
         if not self.allows_leases():
             return 0
         room = self._prefetch - len(self.ready) - len(self._pending)
+        if room > 0:  # a burst counts as one iteration, and is in memory anyway
+            room += self._burst_length - 1
         return min(room, 1 + SHARED_CALL_BYTES // max(1, self._stored_bytes))
 
     def unread(self) -> list[Key]:

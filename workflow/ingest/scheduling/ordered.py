@@ -13,7 +13,7 @@ from __future__ import annotations
 import copy
 import time
 from collections import defaultdict, deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -24,7 +24,7 @@ from workflow.data.types import Dropped, Frame, Sample
 from workflow.errors import PayloadLost
 from workflow.ingest import chain as chains
 from workflow.ingest.detached import fetch_list
-from workflow.ingest.messages import Pack, SampleResult, WindowOrder, WindowRequest
+from workflow.ingest.messages import SampleResult, WindowOrder, WindowRequest
 from workflow.ingest.partition import ShardGroups, WindowGroups
 from workflow.ingest.scheduling.divided_windows import DividedWindows, WindowState
 from workflow.ingest.scheduling.window_jobs import (
@@ -150,7 +150,7 @@ class OrderedStages:
                 own.add(made, self._chain, None if prepared.held_out else self._normaliser)
                 by_group[self._servers.group_for(made.box.index, prepared.shards)].append(made)
         own.compute_s = time.monotonic() - began
-        result.add(own, self._pack(by_group))
+        result.add(own, dict(by_group))
         if by_actor:
             jobs = [self._job(result, actor, frames) for actor, frames in by_actor.items()]
             self.actors.run(jobs, partial(_mark_complete, result))
@@ -180,12 +180,6 @@ class OrderedStages:
         if chains.after_window(self._chain) and stored.any_stored(frame.arrays):
             return True  # even a stage that keeps references may add large arrays
         return chains.needs_values(self._chain, self._normaliser, frame)
-
-    def _pack(self, by_group: Mapping[int, list[Sample]]) -> Pack:
-        """Return the lists themselves if they refer to stored frames, or else references."""
-        if any(stored.any_stored(one.arrays) for samples in by_group.values() for one in samples):
-            return dict(by_group)
-        return {group: self._executor.keep(samples) for group, samples in by_group.items()}
 
     def _job(self, result: OrderedResult, actor: int, frames: list[Frame]) -> WindowJob:
         shards = result.frames.shards

@@ -19,6 +19,7 @@ import numpy as np
 from workflow.data.arrays.ranges import Draw, Ranges, select_ranges
 from workflow.data.types import Array, Box, Dimension, Dropped, Frame, Key, Series, Unit
 from workflow.errors import DataError, StreamError
+from workflow.streams.bursts import STAMPS
 from workflow.streams.openpmd.boxes import adopt_boxes, find_boxes
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.labels import DATE, LABEL, SECONDARY, decode_label, decode_secondary
@@ -176,6 +177,11 @@ class Iteration:
     @cached_property
     def _locator(self) -> ParticleLocator:
         return ParticleLocator(self.contents, self._box_layout)
+
+    @property
+    def is_burst(self) -> bool:
+        """Whether `copy` also returns later outputs; see `workflow.streams.bursts`."""
+        return STAMPS in self._step.variables()
 
     def offers(self) -> tuple[str, ...]:
         """Return the names of the records in this iteration."""
@@ -423,14 +429,16 @@ class Iteration:
             on_release()
 
 
-def open_layout(layout: Layout, stream: str, warnings: StreamWarnings) -> Iteration:
+def open_layout(
+    layout: Layout, stream: str, warnings: StreamWarnings, *, hosts: Sequence[str | None] = ()
+) -> Iteration:
     """Return a layout as an iteration of a stream, from which frames can be read."""
     return Iteration(
         LayoutStep(layout),
         stream=stream,
         number=layout.iteration,
         base=BASE,
-        hosts=(),
+        hosts=[host or "" for host in hosts],
         on_release=lambda: None,
         notices=warnings,
         fresh=True,

@@ -126,8 +126,8 @@ def _times(base: str, first: Frame, series: Series, encoding: Encoding) -> dict[
     change type.
     """
     times = {
-        base + "time": np.float64(_in_steps(first.time_s, series.dt_s, first.iteration)),
-        base + "dt": np.float64(_in_steps(first.dt_s, series.dt_s, 1)),
+        base + "time": np.float64(in_steps(first.time_s, series.dt_s, first.iteration)),
+        base + "dt": np.float64(in_steps(first.dt_s, series.dt_s, 1)),
         base + "iteration": np.uint32(first.iteration),
     }
     if encoding == "variable_based":
@@ -135,7 +135,7 @@ def _times(base: str, first: Frame, series: Series, encoding: Encoding) -> dict[
     return times
 
 
-def _in_steps(seconds: float, step_s: float, likely: int) -> float:
+def in_steps(seconds: float, step_s: float, likely: int) -> float:
     """Convert seconds to steps such that multiplying back is bit-exact where possible."""
     if likely * step_s == seconds:
         return float(likely)

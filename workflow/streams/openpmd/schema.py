@@ -79,6 +79,11 @@ class Layout:
     varying: dict[str, Attribute] = field(default_factory=dict)  # the rest, if `static` is set
     offered_bytes: int | None = None  # of the iteration, if this is a copy of a part of it
 
+    @property
+    def nbytes(self) -> int:
+        """The size of the arrays."""
+        return sum(block.nbytes for array in self.variables.values() for _, block in array.blocks)
+
     def group(self: Layout | AttributeSet, path: str) -> None:
         """Add a group and its ancestors."""
         parts = path.strip("/").split("/")

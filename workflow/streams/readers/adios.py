@@ -52,6 +52,7 @@ from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import StreamStep, list_iterations
 from workflow.streams.readers.step_reader import NextStep, StepReader
+from workflow.streams.readers.unpacking import Unpacker
 from workflow.streams.sst.contact import (
     ONE_STREAM_PER_ITERATION,
     Contact,
@@ -87,7 +88,7 @@ class AdiosReader(StepReader):
     is released.
 
     `stats` also has missed_before_join. A live stream adds, for the last iteration: its `position`,
-    the writer's `step`, and the `empty_steps` directly before it.
+    the writer's `step`, the `empty_steps` directly before it, and any `following` it in its burst.
 
     Args:
         engine: "SST" or "BP".
@@ -139,6 +140,7 @@ class AdiosReader(StepReader):
         self._cache = IndexCache()
 
         # The open step.
+        self._bursts = Unpacker(name)
         self._in_step = False  # between the engine's BeginStep and EndStep
         self._is_first = False  # whether this is the engine's step 0
         self._step: EngineStep | None = None
@@ -168,6 +170,16 @@ class AdiosReader(StepReader):
             self._files.wait_for_first(name, deadline_s)
             if not self._files.is_series:
                 self._open_next_file()
+
+    def poll(self) -> Iteration | None:
+        return self._bursts.poll(self.poll_packed)
+
+    def poll_packed(self) -> Iteration | None:
+        """Like `poll`, but return a burst as one iteration."""
+        return super().poll()
+
+    def stats(self) -> Mapping[str, float]:
+        return self._bursts.stats(super().stats())
 
     def note_writer_at(self, iteration: float) -> None:
         self._files.writer_at = iteration
@@ -564,6 +576,7 @@ class AdiosReader(StepReader):
         self._step = self._view = None  # only now: it owns buffers that EndStep may fill
 
     def _close_source(self) -> None:
+        self._bursts.close()
         self._end_step()
         self._last_contents = None
         self._decompressor.close()

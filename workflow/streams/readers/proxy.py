@@ -16,9 +16,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from workflow.data.arrays.ranges import Draw
-from workflow.data.types import Box, Dropped, Frame, Member, StreamState
+from workflow.data.types import Box, Dropped, Frame, StreamState
 from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
-from workflow.streams.openpmd.iteration import MainOutput
+from workflow.streams.openpmd.iteration import Iteration, MainOutput
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
 from workflow.streams.readers.held import require_released
@@ -28,6 +28,7 @@ from workflow.streams.readers.proxy_service import (
     ReaderService,
     ReaderSetup,
 )
+from workflow.streams.readers.unpacking import Unpacker
 from workflow.streams.sst.contact import (
     GRACE_S,
     Contact,
@@ -87,6 +88,7 @@ class ProxyReader:
         self._closed = False
         self._broken = ""  # why no more data can be read, once the producer has died
         self._held: ProxyArrival | None = None
+        self._bursts = Unpacker(name)
         self._stats: Mapping[str, float] = {}
         self._status_file = ReaderStatusFile.of(contact_name(path), name)
         setup = ReaderSetup(
@@ -143,13 +145,20 @@ class ProxyReader:
             raise StreamTimeout(text)
         log.warning("Still waiting for %s", text)
 
-    def poll(self) -> ProxyArrival | None:
+    def poll(self) -> ProxyArrival | Iteration | None:
         """Return the next iteration, or None.
 
         Raises:
             DataError: A step is not openPMD. Polling can continue.
             NodeLost: The helper process has exited, although the writer lives.
         """
+        return self._bursts.poll(self._poll_packed)
+
+    def fileno(self) -> int | None:
+        """Return a descriptor that becomes readable when an empty `poll` is worth repeating."""
+        return None if self._closed or self._state in OVER else self._helper.fileno()
+
+    def _poll_packed(self) -> ProxyArrival | None:
         require_released(self.name, self._held)
         if self._closed or self._state in OVER or not self.is_admitted(0.0):
             return None
@@ -170,16 +179,7 @@ class ProxyReader:
             return None
         UNFORWARDED.extend(header.warnings)
         self._state = StreamState.RUNNING
-        self._held = ProxyArrival(
-            self,
-            iteration=header.iteration,
-            time_s=header.time_s,
-            dt_s=header.dt_s,
-            boxes=header.boxes,
-            records=header.records,
-            size=header.size_bytes,
-            member=header.member,
-        )
+        self._held = ProxyArrival(self, header)
         return self._held
 
     def call[*Arguments, T](
@@ -252,11 +252,12 @@ class ProxyReader:
 
     def stats(self) -> Mapping[str, float]:
         """Return the counters last reported by the helper; see `AdiosReader.stats`."""
-        return self._stats
+        return self._bursts.stats(self._stats)
 
     def close(self) -> None:
         """Leave the stream."""
         self._closed = True
+        self._bursts.close()
         self._status_file.remove()
         self._helper.close()
 
@@ -264,25 +265,15 @@ class ProxyReader:
 class ProxyArrival:
     """An `Arrival` whose data are held by the helper process."""
 
-    def __init__(
-        self,
-        reader: ProxyReader,
-        *,
-        iteration: int,
-        time_s: float,
-        dt_s: float,
-        boxes: tuple[Box, ...],
-        records: tuple[str, ...],
-        size: int,
-        member: Member | None = None,
-    ) -> None:
-        self.iteration = iteration
-        self.time_s = time_s
-        self.dt_s = dt_s
-        self.boxes = boxes
-        self.member = member
-        self._records = records
-        self._size = size
+    def __init__(self, reader: ProxyReader, header: IterationHeader) -> None:
+        self.iteration = header.iteration
+        self.time_s = header.time_s
+        self.dt_s = header.dt_s
+        self.boxes = header.boxes
+        self.member = header.member
+        self.is_burst = header.is_burst
+        self._records = header.records
+        self._size = header.size_bytes
         self._reader: ProxyReader | None = reader  # None once released
 
     def offers(self) -> tuple[str, ...]:

@@ -52,6 +52,7 @@ class IterationHeader:
     records: tuple[str, ...]
     size_bytes: int
     member: Member | None
+    is_burst: bool
     warnings: Sequence[str]
 
 
@@ -105,7 +106,7 @@ class ReaderService(Service):
         if self._held is not None:
             self._held.release()
             self._held = None
-        self._held = self._reader.poll()
+        self._held = self._reader.poll_packed()
         if self._held is None:
             self._reader.close()  # close first: once notified, the owner may kill this process
             return self._report(self._reader.state())
@@ -117,6 +118,7 @@ class ReaderService(Service):
             records=self._held.offers(),
             size_bytes=self._held.size(),
             member=self._held.member,
+            is_burst=self._held.is_burst,
             warnings=take_warnings(),
         )
         return self._report(header)

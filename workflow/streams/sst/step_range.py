@@ -12,6 +12,7 @@ import os
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
 from workflow.streams.sst.contact import contact_name
@@ -95,6 +96,7 @@ class StepRange:
         return None
 
 
+@lru_cache(maxsize=OPENINGS)
 def _opening(contact: str) -> str:
     """Name a contact by its port and ID, which give no access to the stream."""
     attributes = integer_attributes(contact)

@@ -190,9 +190,7 @@ class AdiosWriter(WriterContext):
         self._puts += 1
         self._stats["iterations"] += 1
         self._stats["last_iteration"] = float(layout.iteration)
-        self._stats["bytes"] += sum(
-            block.nbytes for array in layout.variables.values() for _, block in array.blocks
-        )
+        self._stats["bytes"] += layout.nbytes
 
     def _stored_variables(self, layout: Layout) -> dict[str, GlobalArray]:
         """Return a layout's variables in dtypes that the engine has, and its rank table."""

@@ -8,7 +8,6 @@ import os
 import weakref
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
@@ -17,8 +16,7 @@ from workflow.data.types import Unit
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.array_frames import FrameBuilder
 from workflow.streams.openpmd.labels import check_parameters
-from workflow.streams.openpmd.layout import build_layout, without_patches
-from workflow.streams.openpmd.schema import Layout
+from workflow.streams.writers.layouts import LayoutBuilder
 from workflow.streams.writers.proxy import WriterSetup
 from workflow.streams.writers.simulation import SimulationWriter
 from workflow.system.output_timer import OutputTimer
@@ -100,11 +98,11 @@ class Writer:
         place = Path(os.environ[OUTPUT] if path is None else path).expanduser().absolute()
         if place.suffix not in ENGINES or "%" in place.name:
             raise ConfigError(f"Writer needs one .sst stream or .bp5 file, got '{place.name}'.")
-        self._frames = FrameBuilder(spacing=spacing, origin=origin, dt=dt, units=units)
+        frames = FrameBuilder(spacing=spacing, origin=origin, dt=dt, units=units)
+        self._layouts = LayoutBuilder(frames)
         self.parameters: dict[str, Any] = dict(check_parameters(parameters or {}))
         self.parameters |= json.loads(os.environ.get(PARAMETERS, "{}"))
         self._live = place.suffix == ".sst"
-        self._last: Layout | None = None
         self._closed = False
         self._owner = os.getpid()
         self._timer = OutputTimer()
@@ -155,17 +153,10 @@ class Writer:
             raise StreamError("The writer is closed. Call write() inside the 'with' block.")
         self._timer.stop()
         numbers = {n: v for n, v in self.parameters.items() if not isinstance(v, str)}
-        series, frame = self._frames.build(
-            step,
-            fields,
-            time=time,
-            particles=particles,
-            parameters={**numbers, **(parameters or {})},
-            after=None if self._last is None else self._last.iteration,
-        )
-        layout = build_layout(series, [frame], "variable_based", last=self._last)
-        self._writer.put_layout(without_patches(layout) if particles else layout)
-        self._last = replace(layout, variables={})
+        numbers |= parameters or {}
+        layout = self._layouts.build(step, fields, time, particles, numbers)
+        self._writer.put_layout(layout)
+        self._layouts.note_written(layout.iteration)
         self._timer.start()
 
     def close(self) -> None:

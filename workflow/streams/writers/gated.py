@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from workflow.streams import bursts
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.sst.contact import Contact, contact_name
 from workflow.streams.sst.gate import Gate
 from workflow.streams.sst.presence import ADMIT_S, POLL_S, contact_text
+from workflow.streams.sst.tuning import open_sockets
 from workflow.streams.writers.adios import AdiosWriter
 
 JOIN_S = 5.0  # for readers to connect once the gate is open
@@ -31,8 +33,26 @@ class GatedWriter(AdiosWriter):
         self._gate = Gate(path)
         self._keeps_first_step = "FirstTimestepPrecious" in parameters
         self._has_slow_reader = False  # which did not connect within JOIN_S
+        self._own_sockets: set[tuple[int, int]] | None = None  # when all readers were Billow's
         self._output_admits = False  # whether a request waits for the next output
         self.admit_readers()
+
+    def put_burst(self, first: Layout, later: Sequence[bursts.Follower]) -> None:
+        """Publish outputs in one step or, if another program reads them, in one each."""
+        if later and self._has_only_own_readers():
+            self.put_layout(bursts.join(first, later))
+            self.skip(len(later))
+            return
+        self.put_layout(first)
+        for follower in later:
+            self.put_layout(follower.after(first))
+
+    def _has_only_own_readers(self) -> bool:
+        """Listing the connections is slow, so that is repeated only if there are other sockets."""
+        sockets = open_sockets()
+        if sockets != self._own_sockets and self._count_unknown_connections() == 0:
+            self._own_sockets = sockets
+        return self._readers.known and sockets == self._own_sockets
 
     def put_layout(self, layout: Layout, *, date: str | None = None) -> None:
         super().put_layout(layout, date=date)
@@ -74,6 +94,8 @@ class GatedWriter(AdiosWriter):
         unlisted = self._readers.count_unlisted_connections(self._contact.text)
         return unlisted - self._gate.count_requests(self._contact)
 
+    def has_reader(self) -> bool:
+        return self._output_admits or self._readers.inside()
+
     def stats(self) -> Mapping[str, float]:
-        has_reader = self._output_admits or self._readers.inside()
-        return {**super().stats(), "has_reader": float(has_reader)}
+        return {**super().stats(), "has_reader": float(self.has_reader())}

@@ -10,14 +10,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from workflow.data.arrays import scratch
 from workflow.data.types import Array, Frame, Missed, Series
 from workflow.errors import BillowError, StreamBroken
-from workflow.streams.openpmd.schema import AttributeSet, Encoding, Layout
+from workflow.streams.openpmd.schema import Encoding
 from workflow.system.process.channel import SharedMemoryBuffer
 from workflow.system.process.helper import HelperLost, HelperProcess
 from workflow.system.process.service import Service
@@ -38,16 +38,12 @@ class WriterSetup:
     series: Series | None = None
     encoding: Encoding = "variable_based"
     waits_for_reader: bool = False
-    gated: bool = False  # open a `GatedWriter`, for a user's simulation
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     def open(self) -> AdiosWriter:
         """Open the writer in this process, which loads ADIOS2."""
         from workflow.streams.writers.adios import AdiosWriter
-        from workflow.streams.writers.gated import GatedWriter
 
-        if self.gated:
-            return GatedWriter(self.path, parameters=self.parameters)
         writer = AdiosWriter(
             self.engine,
             self.path,
@@ -62,10 +58,11 @@ class WriterSetup:
 
 @dataclass(frozen=True)
 class WriterReport:
-    """The writer's counters after a call, and the iterations that it lost in that call."""
+    """The writer's counters after some `calls`, and the iterations that it lost in those."""
 
     stats: Mapping[str, float]
     missed: Sequence[Missed]
+    calls: int = 1
 
 
 class WriterService(Service):
@@ -77,11 +74,6 @@ class WriterService(Service):
 
     def put(self, frames: Sequence[Frame]) -> WriterReport:
         self._writer.put(frames)
-        return self._report()
-
-    def put_layout(self, layout: Layout, discarded: int) -> WriterReport:
-        self._writer.skip(discarded)
-        self._writer.put_layout(layout)
         return self._report()
 
     def put_arrays(
@@ -134,15 +126,14 @@ class ProxyWriter:
         self._pipelined = pipelined
         self._while_waiting = while_waiting
         self._lock = threading.RLock()  # held during a call
-        self._unanswered = False  # whether the helper owes a reply
+        self._unanswered = 0  # calls
         self._lent: list[Array] = []  # on disk, which the helper may still have to open
-        self._static: AttributeSet | None = None  # the attributes that the helper has
         self._closed = False
         self.is_open = False
         self._stats: Mapping[str, float] = {}
         self._missed: list[Missed] = []
         try:
-            self._helper = HelperProcess(WriterService, hidden=setup.gated)
+            self._helper = self._start_helper()
         except (OSError, HelperLost) as e:
             raise StreamBroken(f"Cannot start a process to write {setup.path}: {e}") from e
         try:
@@ -150,6 +141,9 @@ class ProxyWriter:
         except BaseException:
             self.abandon()
             raise
+
+    def _start_helper(self) -> HelperProcess[Any]:
+        return HelperProcess(WriterService)
 
     @property
     def pid(self) -> int:
@@ -163,20 +157,11 @@ class ProxyWriter:
     def is_idle(self) -> bool:
         """Return whether the helper has answered every call. Raises the error of the last one."""
         with self._lock:
-            if self._unanswered and not self._helper.wait(0.0):
-                return False
-            self._finish_call()
-            if self._helper.wait(0.0):  # it owes no reply, so it has exited
+            if self._closed:
                 raise self._exit_error()
-            return True
-
-    def put_layout(self, layout: Layout, *, discarded: int = 0) -> None:
-        """Publish one iteration after some that were discarded; see `AdiosWriter.put_layout`."""
-        is_known = layout.static is not None and layout.static is self._static
-        attributes = layout.varying if is_known else layout.attributes  # they outlast their step
-        news = replace(layout, attributes=attributes, static=None, varying={})
-        self._call(WriterService.put_layout, news, discarded)
-        self._static = layout.static
+            while self._helper.wait(0.0):  # if it owes no reply, it has exited
+                self._take_reply()
+            return not self._unanswered
 
     def put_arrays(self, arrays: Mapping[str, Array]) -> None:
         """Publish one step without openPMD metadata; see `AdiosWriter.put_arrays`."""
@@ -226,10 +211,6 @@ class ProxyWriter:
         """Wait for readers to drain the queue, then end the stream as PRODUCER_LOST."""
         self._end(WriterService.break_off)
 
-    def start_ending(self, *, is_complete: bool) -> None:
-        """Begin `close` or `break_off` in a pipelined writer. Call `abandon` once it is idle."""
-        self._call(WriterService.close if is_complete else WriterService.break_off)
-
     def kill(self) -> None:
         """Break the stream, but keep the shared memory, which another thread may be filling."""
         self._helper.kill()
@@ -254,16 +235,20 @@ class ProxyWriter:
     def _call(self, method: Callable[..., WriterReport], *arguments: object) -> None:
         with self._lock:
             self._finish_call()
-            try:
-                call = self._helper.prepare(method, *arguments)
-            except OSError as e:
-                raise StreamBroken(f"{self._path}: no shared memory for its output: {e}") from e
-            self._start_call(call)
+            self._start_call(self._prepare_call(method, *arguments))
+
+    def _prepare_call(
+        self, method: Callable[..., WriterReport], *arguments: object
+    ) -> SharedMemoryBuffer:
+        try:
+            return self._helper.prepare(method, *arguments)
+        except OSError as e:
+            raise StreamBroken(f"{self._path}: no shared memory for its output: {e}") from e
 
     def _start_call(self, call: SharedMemoryBuffer) -> None:
         with self._killing_if_interrupted():
             self._helper.deliver(call)
-            self._unanswered = True
+            self._unanswered += 1
         if not self._pipelined:
             self._finish_call()
 
@@ -271,17 +256,20 @@ class ProxyWriter:
         """Wait for any reply that the helper owes. If interrupted, the next call resumes this."""
         if self._closed:
             raise self._exit_error()
-        if not self._unanswered:
-            return
-        while not self._helper.wait(CHECK_S if self._while_waiting else None):
-            assert self._while_waiting is not None
-            self._while_waiting()
+        while self._unanswered:
+            while not self._helper.wait(CHECK_S if self._while_waiting else None):
+                assert self._while_waiting is not None
+                self._while_waiting()
+            self._take_reply()
+
+    def _take_reply(self) -> None:
         with self._killing_if_interrupted():
-            self._unanswered = False
+            owed, self._unanswered = self._unanswered, 0  # none, if this raises
             try:
                 report: WriterReport = self._helper.result()
             except HelperLost as e:
                 raise self._exit_error() from e
+            self._unanswered = owed - report.calls
         self.is_open = True
         self._stats = report.stats
         self._missed += report.missed

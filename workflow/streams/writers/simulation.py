@@ -22,7 +22,8 @@ from workflow.streams.sst.presence import ReaderRegistry, contact_text
 from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import FIRST_RUN, RunNotice, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
-from workflow.streams.writers.proxy import ProxyWriter, WriterSetup
+from workflow.streams.writers.gathering import GatheringWriter
+from workflow.streams.writers.proxy import WriterSetup
 from workflow.system.output_timer import Pace
 from workflow.system.process.stop_listener import StopListener
 from workflow.system.processes import started_at_s
@@ -62,7 +63,7 @@ class SimulationWriter:
         pace: Callable[[], Pace | None] = lambda: None,
     ) -> None:
         self._path = path
-        self._setup = WriterSetup(engine="SST", path=path, parameters=parameters, gated=True)
+        self._setup = WriterSetup(engine="SST", path=path, parameters=parameters)
         self._needs_reader = str(parameters.get("RendezvousReaderCount")) != "0"
         self._awaits_resume = awaits_resume and self._needs_reader
         self._note = RunStatusFile(path)
@@ -75,7 +76,7 @@ class SimulationWriter:
         self._outputs = 0  # that count towards the present opening of the stream, or the next
         self._discarded = 0  # those of them since the last one that the helper got
         self._logged = ""
-        self._helper: ProxyWriter | None = None
+        self._helper: GatheringWriter | None = None
         self._contact = ""  # the text of the helper's contact file
         self._reopen_at = self._called_at = self._read_at = self._expected_until = -math.inf
         self._stops = StopListener()
@@ -109,7 +110,10 @@ class SimulationWriter:
         if self._helper is None:
             self._reopen_at = time.monotonic() + REOPEN_S
             self._open()
-        if self._helper is None or not self._await_helper(self._helper, for_run=True):
+        if self._helper is None:
+            return False
+        joins_burst = not self._discarded and self._helper.has_room_for(layout)
+        if not (joins_burst or self._await_helper(self._helper, for_run=True)):
             return False
         self._helper.put_layout(layout, discarded=self._discarded)
         self._called_at = time.monotonic()
@@ -173,7 +177,7 @@ class SimulationWriter:
             return
         earlier_contact = _modified_at_s(self._path)
         status = writer_note_path(self._path)
-        self._helper = helper = ProxyWriter(self._setup, pipelined=True)
+        self._helper = helper = GatheringWriter(self._setup)
         while not helper.is_idle():
             is_new = _modified_at_s(self._path) != earlier_contact
             if self._needs_reader and is_new and status.pid() in (helper.pid, None):
@@ -240,7 +244,7 @@ class SimulationWriter:
         if self._needs_reader and not (is_restart or is_declined):
             self._note.write(FIRST_RUN)
 
-    def _await_helper(self, helper: ProxyWriter, *, for_run: bool) -> bool:
+    def _await_helper(self, helper: GatheringWriter, *, for_run: bool) -> bool:
         """Wait until the helper can take a call, and return False if that is no longer worth it.
 
         With `for_run`, also wait while no reader is connected and a run will return.
@@ -260,14 +264,15 @@ class SimulationWriter:
             self._stops.sleep(POLL_S)
         return False
 
-    def _await_reply(self, helper: ProxyWriter) -> bool:
+    def _await_reply(self, helper: GatheringWriter) -> bool:
         while not helper.is_idle():
+            helper.hurry()
             if not self._is_worth_waiting(helper):
                 return False
             self._stops.sleep(POLL_S, until_readable=helper.fileno())
         return True
 
-    def _is_worth_waiting(self, helper: ProxyWriter) -> bool:
+    def _is_worth_waiting(self, helper: GatheringWriter) -> bool:
         if not helper.is_open:
             return self._expects_run()
         if self._stops.has_heard() and time.monotonic() > self._called_at + STOP_S:

@@ -20,6 +20,7 @@ import mmap
 import os
 import pickle
 import resource
+import select
 import socket
 import struct
 import weakref
@@ -194,6 +195,8 @@ class SharedMemoryChannel:
     def __init__(self, line: socket.socket, *, copy_below_bytes: int = 0) -> None:
         line.setblocking(True)  # whatever `socket.setdefaulttimeout` has set
         self._line = line
+        self._poller = select.poll()
+        self._poller.register(line, select.POLLIN)
         self._copy_below_bytes = copy_below_bytes
         self._buffers: dict[int, SharedMemoryBuffer] = {}  # by number
         self._free: list[int] = []  # local buffers available for reuse
@@ -296,6 +299,11 @@ class SharedMemoryChannel:
             except ConnectionError as e:
                 raise EOFError from e
         return content.toreadonly()
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Return True as soon as `receive` would not block, or False after `timeout_s`."""
+        timeout_ms = None if timeout_s is None else 1000 * max(timeout_s, 0.0)
+        return bool(self._poller.poll(timeout_ms))
 
     def fileno(self) -> int:
         return self._line.fileno()

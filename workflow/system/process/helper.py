@@ -10,7 +10,6 @@ its owner. It is killed when the owner closes it, drops it or dies.
 
 from __future__ import annotations
 
-import select
 import signal
 import socket
 import subprocess
@@ -82,8 +81,6 @@ class HelperProcess[S: Service]:
         reserve_standard_descriptors()
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         self._channel = SharedMemoryChannel(ours, copy_below_bytes=copy_below_bytes)
-        self._poller = select.poll()
-        self._poller.register(ours, select.POLLIN)
         self._lifeline = Lifeline()
         with theirs:
             try:
@@ -174,8 +171,7 @@ class HelperProcess[S: Service]:
 
     def wait(self, timeout_s: float | None) -> bool:
         """Return True as soon as `result` would not block, or False after `timeout_s`."""
-        timeout_ms = None if timeout_s is None else 1000 * max(timeout_s, 0.0)
-        return bool(self._poller.poll(timeout_ms))
+        return self._channel.wait(timeout_s)
 
     def result(self) -> Any:
         """Wait for the result of the oldest unanswered call. Raises the same errors as `call`."""

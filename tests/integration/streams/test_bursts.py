@@ -1,0 +1,209 @@
+"""A `Writer` sends small outputs in bursts, and its readers get them as if it had not."""
+
+import os
+import subprocess
+import sys
+import threading
+import time
+from contextlib import closing, suppress
+
+import numpy as np
+import pytest
+
+import billow
+from tests.support import stream_kit as kit
+from workflow import streams
+from workflow.streams import bursts
+from workflow.streams.sst.presence import contact_text
+from workflow.streams.sst.step_range import StepRange
+from workflow.streams.status import OVER
+from workflow.system.processes import python_environment
+
+pytestmark = pytest.mark.medium
+
+OUTPUTS = 300
+VIEWER = """
+import sys
+sys.modules["torch"] = None
+import adios2
+library = adios2.Adios()
+io = library.declare_io("viewer")
+io.set_engine("SST")
+with adios2.Stream(io, "u", "r") as stream:
+    for _ in stream.steps(timeout=100):
+        print(int(stream.read("/data/fields/u")[0]), flush=True)
+"""
+SOLVER = """
+import sys, numpy, billow
+with billow.Writer("u.sst") as writer:
+    for step in range(int(sys.argv[1])):
+        writer.write(step, {"u": numpy.full(4, float(step))})
+"""
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def simulate(path):
+    """Reuse the arrays, and now and then change the parameters, the records or the grid."""
+    rng = np.random.default_rng(0)
+    u = np.zeros((4, 6), order="F")
+    with billow.Writer(path, dt=0.1, spacing=(1, 2), units={"u": "km/s"}) as writer:
+        for step in range(OUTPUTS):
+            u += rng.normal(size=u.shape)
+            fields = {"u": u, "v": (-u, u > 0), "sensor": u[0, :3].astype(np.float16)}
+            if step >= 250:
+                fields = {"u": u[:3]}
+            writer.write(
+                3 * step,
+                fields,
+                time=step**1.5 if step % 2 else None,
+                parameters={"a": step} if 100 <= step < 150 else None,
+                particles={"e": {"position": u[:, :2]}} if step == 200 else None,
+            )
+
+
+def in_thread(function, *arguments):
+    thread = threading.Thread(target=function, args=arguments, daemon=True)
+    thread.start()
+    return thread
+
+
+def outputs_of(reader, pause_s=0.0):
+    """Yield each frame with the reader's counters."""
+    while reader.state() not in OVER:
+        arrival = reader.poll()
+        if arrival is None:
+            time.sleep(0.001)
+            continue
+        stats = reader.stats()
+        (frame,) = arrival.read(arrival.boxes, arrival.offers())
+        arrival.release()
+        yield frame, stats
+        time.sleep(pause_s)
+
+
+def connect(name="a", *, apart=True):
+    return closing(streams.open_reader("sst", "u.sst", name=name, apart=apart))
+
+
+def start_solver(outputs):
+    command = [sys.executable, "-c", SOLVER, str(outputs)]
+    return subprocess.Popen(command, env=python_environment())
+
+
+@pytest.mark.parametrize("apart", [True, False])
+def test_a_stream_gives_the_frames_of_a_file(apart):
+    simulate("u.bp5")
+    with closing(streams.open_reader("bp5", "u.bp5", name="a")) as reader:
+        expected = [frame for frame, _ in outputs_of(reader)]
+    command = [sys.executable, "-c", f"from {__name__} import simulate; simulate('u.sst')"]
+    with subprocess.Popen(command, env=python_environment()), connect(apart=apart) as reader:
+        frames, counters = zip(*outputs_of(reader), strict=True)
+
+    assert max(stats.get("following", 0) for stats in counters) > 1
+    assert [stats["step"] for stats in counters] == list(range(OUTPUTS))
+    assert [stats["iterations"] for stats in counters] == list(range(1, OUTPUTS + 1))
+    assert np.all(np.diff([stats["position"] for stats in counters]) > 0)
+    for frame, of_file in zip(frames, expected, strict=True):
+        np.testing.assert_equal(vars(frame), vars(of_file))
+        assert [a.dtype for a in frame.arrays.values()] == [
+            a.dtype for a in of_file.arrays.values()
+        ]
+
+
+def test_a_repeated_form_gives_the_frames_of_a_first_output():
+    u = np.random.default_rng(0).random((4, 6))
+    options = {"dt": 0.3, "origin": (-4.0, 8.0), "parameters": {"a": 2}}
+    with billow.Writer("repeated.bp5", **options) as writer:
+        for step in range(3):
+            writer.write(step, {"u": step * u, "v": (u, -u)}, time=0.7 * step)
+        with pytest.raises(billow.DataError, match="must increase"):
+            writer.write(2, {"u": u, "v": (u, -u)})
+        with pytest.raises(billow.DataError, match="must not change"):
+            writer.write(3, {"u": u.astype(np.float32), "v": (u, -u)})
+        writer.write(3, {"u": 3 * u, "v": (u, -u)}, time=2.1, parameters={"a": 5})
+    with billow.Writer("first.bp5", **options) as writer:
+        writer.write(3, {"u": 3 * u, "v": (u, -u)}, time=2.1, parameters={"a": 5})
+
+    last = []
+    for name in ("repeated.bp5", "first.bp5"):
+        with closing(streams.open_reader("bp5", name, name="a")) as reader:
+            last.append([vars(frame) for frame, _ in outputs_of(reader)][-1])
+    np.testing.assert_equal(*last)
+
+
+def test_the_last_outputs_before_a_pause_arrive_during_it():
+    go_on = threading.Event()
+
+    def solve():
+        with billow.Writer("u.sst") as writer:
+            for step in range(101):
+                writer.write(step, {"u": np.zeros(4)})
+            go_on.wait(60)
+
+    solver = in_thread(solve)
+    with connect() as reader:
+        assert any(frame.iteration == 100 for frame, _ in outputs_of(reader))
+        assert solver.is_alive()
+        go_on.set()
+    solver.join()
+
+
+def test_a_slow_reader_gets_single_outputs():
+    with start_solver(20), connect() as reader:
+        counters = [stats for _, stats in outputs_of(reader, pause_s=1.5 * bursts.GATHER_S)]
+    assert len(counters) == 20
+    assert not any(stats.get("following") for stats in counters[-5:])
+
+
+def test_another_program_gets_one_output_per_step():
+    with start_solver(OUTPUTS):
+        kit.wait_for(lambda: os.path.exists("u.sst"), "the stream")
+        viewer = subprocess.run([sys.executable, "-c", VIEWER], capture_output=True, check=True)
+    assert list(map(int, viewer.stdout.split())) == list(range(OUTPUTS))
+
+
+def test_a_program_that_joins_between_bursts_misses_no_later_output():
+    with start_solver(10**9) as solver, connect() as reader:
+        outputs = outputs_of(reader)
+        assert any(stats.get("following") for _, stats in outputs)
+        with subprocess.Popen([sys.executable, "-c", VIEWER], stdout=subprocess.PIPE) as viewer:
+            seen = []
+            watcher = in_thread(lambda: seen.extend(int(next(viewer.stdout)) for _ in range(100)))
+            next(frame for frame, _ in outputs if not watcher.is_alive())
+            viewer.kill()
+        solver.kill()
+    assert seen == list(range(seen[0], seen[0] + 100))
+
+
+def test_the_outputs_that_die_with_the_solver_are_counted():
+    with start_solver(10**9) as solver, connect() as reader:
+        contact = contact_text(StepRange("u.sst").file.with_suffix(".sst"))
+        received = []
+        with suppress(billow.StreamBroken):
+            for frame, _ in outputs_of(reader):
+                received.append(frame.iteration)
+                if len(received) == OUTPUTS:
+                    solver.kill()
+    assert received == list(range(len(received)))
+    lost = StepRange("u.sst").outputs_given(contact) - len(received)
+    assert -1 <= lost <= 5 * bursts.MOST_OUTPUTS
+
+
+@pytest.mark.parametrize(
+    ("length", "outputs", "period_s", "output_bytes", "expected"),
+    [
+        (1, 1, 0.001, 1000, 2),  # it doubles
+        (32, 32, 0.001, 1000, 32),
+        (32, 10, 0.1, 1000, 20),
+        (32, 32, 30.0, 1000, 1),  # the run has held the stream up
+        (8, 8, 0.001, 2**20, 4),
+        (1, 1, 0.001, 2**25, 1),
+    ],
+)
+def test_the_length_of_a_burst(length, outputs, period_s, output_bytes, expected):
+    measured = {"outputs": outputs, "period_s": period_s, "output_bytes": output_bytes}
+    assert bursts.next_length(length, **measured) == expected

@@ -1,0 +1,148 @@
+"""Both ends of the helper process of a `billow.Writer`, which gathers small outputs into bursts.
+
+The simulation hands over each output at once. The helper sleeps while they accumulate, until
+`bursts.GATHER_S` after its last step. A signal wakes it earlier if the simulation has to wait.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import time
+from contextlib import suppress
+from dataclasses import replace
+
+from workflow.streams import bursts
+from workflow.streams.bursts import Follower
+from workflow.streams.openpmd.schema import AttributeSet, Layout
+from workflow.streams.writers.proxy import ProxyWriter, WriterReport, WriterService, WriterSetup
+from workflow.system.process.channel import SharedMemoryChannel
+from workflow.system.process.helper import HelperProcess
+from workflow.system.process.service import Call
+
+HURRY = signal.SIGURG  # a hidden helper has it blocked, and any other process ignores it
+
+
+class GatheringService(WriterService):
+    """The `GatedWriter` in the helper process."""
+
+    def open(self, setup: WriterSetup) -> WriterReport:
+        from workflow.streams.writers.gated import GatedWriter  # only the helper loads ADIOS2
+
+        self._writer = self._gated = GatedWriter(setup.path, parameters=setup.parameters)
+        self._gathered: list[Follower] = []
+        self._length = 1  # of the next burst, at most
+        self._published_at = -math.inf
+        return self._report()
+
+    def serve(self, channel: SharedMemoryChannel) -> None:
+        reply = self.execute(self._gather(channel))
+        signal.sigtimedwait([HURRY], 0.0)  # a simulation that still waits sends another
+        channel.send(reply)
+
+    def _gather(self, channel: SharedMemoryChannel) -> Call:
+        """Return the next call. That for a follower also gets the others that arrive in time."""
+        call: Call = channel.receive()
+        if call.method == "put_followers" and self._length > 1:
+            left_s = self._published_at + bursts.GATHER_S - time.monotonic()
+            signal.sigtimedwait([HURRY], max(0.0, left_s))
+            while channel.wait(0.0):
+                call.arguments[0].extend(channel.receive().arguments[0])
+        return call
+
+    def put_layout(self, layout: Layout, discarded: int) -> WriterReport:
+        """Publish an output of a new form, after some that were discarded."""
+        self._publish_gathered()
+        self._writer.skip(discarded)
+        self._writer.put_layout(layout)
+        self._length = 1
+        # Attributes outlast their step, so followers need only their own.
+        self._form = replace(layout, variables={}, attributes={})
+        return self._report()
+
+    def put_followers(self, followers: list[Follower], discarded: int) -> WriterReport:
+        """Publish outputs like the last one, after some that were discarded.
+
+        If the run has left while they gathered, they wait for the simulation's next output. It
+        sends that once the run is back, or no longer awaited.
+        """
+        self._publish_gathered()
+        self._writer.skip(discarded)
+        self._gathered = followers
+        if len(followers) == 1 or self._gated.has_reader():
+            self._publish_gathered()
+        return replace(self._report(), calls=len(followers))
+
+    def _publish_gathered(self) -> None:
+        followers, self._gathered = self._gathered, []
+        if not followers:
+            return
+        first = followers[0].after(self._form)
+        self._gated.put_burst(first, followers[1:])
+        before, self._published_at = self._published_at, time.monotonic()
+        self._length = bursts.next_length(
+            self._length,
+            outputs=len(followers),
+            period_s=self._published_at - before,
+            output_bytes=first.nbytes,
+        )
+
+    def close(self) -> WriterReport:
+        self._publish_gathered()
+        return super().close()
+
+    def break_off(self) -> WriterReport:
+        self._publish_gathered()
+        return super().break_off()
+
+    def _report(self) -> WriterReport:
+        report = super()._report()
+        return replace(report, stats={**report.stats, "burst_length": self._length})
+
+
+class GatheringWriter(ProxyWriter):
+    """A pipelined `ProxyWriter` whose helper is hidden from the simulation."""
+
+    def __init__(self, setup: WriterSetup) -> None:
+        self._static: AttributeSet | None = None  # the attributes of the last output
+        self._is_gathering = False  # whether that was a follower
+        super().__init__(setup, pipelined=True)
+
+    def _start_helper(self) -> HelperProcess[GatheringService]:
+        return HelperProcess(GatheringService, hidden=True)
+
+    def has_room_for(self, layout: Layout) -> bool:
+        """Return whether the helper is gathering a burst that this output can join."""
+        if not self._is_known(layout) or self.is_idle():
+            return False
+        return self._unanswered < self._burst_length and bool(self.stats()["has_reader"])
+
+    def put_layout(self, layout: Layout, *, discarded: int) -> None:
+        """Hand an output to a helper that is idle or has room for it."""
+        if not self._is_known(layout):
+            self._is_gathering = False
+            self._call(GatheringService.put_layout, replace(layout, static=None), discarded)
+            self._static = layout.static
+            return
+        self._is_gathering = True
+        followers = [Follower.of(layout)]
+        self._start_call(self._prepare_call(GatheringService.put_followers, followers, discarded))
+        if self._unanswered == self._burst_length > 1:
+            self.hurry()
+
+    def hurry(self) -> None:
+        """Have the helper publish the outputs that it has, without waiting for more."""
+        with suppress(ProcessLookupError):
+            os.kill(self.pid, HURRY)
+
+    def start_ending(self, *, is_complete: bool) -> None:
+        """Begin `close` or `break_off`. Call `abandon` once the helper is idle."""
+        self._call(WriterService.close if is_complete else WriterService.break_off)
+
+    @property
+    def _burst_length(self) -> float:
+        return self.stats()["burst_length"] if self._is_gathering else 1
+
+    def _is_known(self, layout: Layout) -> bool:
+        return layout.static is not None and layout.static is self._static
