@@ -17,11 +17,12 @@ from workflow.data.protocols import StreamReader, StreamWriter
 from workflow.data.types import Dropped, StreamState
 from workflow.errors import StreamError
 from workflow.ingest import chain as chains
+from workflow.streams.memory import MemoryStream
 
 
 class Memory:
     def __init__(self, tmp_path, encoding):
-        self.writer = streams.MemoryStream(name="s", series=kit.series())
+        self.writer = MemoryStream(name="s", series=kit.series())
         self._left = list(kit.ITERATIONS)
 
     def reader(self):
@@ -232,7 +233,7 @@ def test_a_reader_holds_one_iteration_at_a_time_and_arrays_outlive_it(carrier):
 
 def test_the_writer_counts_and_refuses_a_put_after_its_goodbye(tmp_path):
     for writer in (
-        streams.MemoryStream(name="s", pressure=streams.Backpressure(queue=9)),
+        MemoryStream(name="s", pressure=streams.Backpressure(queue=9)),
         streams.open_writer("bp5", tmp_path / "x.bp5", kit.series()),
         streams.open_writer("zarr", tmp_path / "x.zarr", kit.series()),
     ):
@@ -246,7 +247,7 @@ def test_the_writer_counts_and_refuses_a_put_after_its_goodbye(tmp_path):
         stats = writer.stats()
         assert stats["iterations"] == len(kit.ITERATIONS)
         assert stats["bytes"] > 0
-        if isinstance(writer, streams.MemoryStream):  # it does no I/O and never waits
+        if isinstance(writer, MemoryStream):  # it does no I/O and never waits
             assert set(blocked_s) == {0}
         else:
             assert all(before < after for before, after in pairwise(blocked_s))

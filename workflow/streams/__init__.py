@@ -13,7 +13,7 @@ Engines:
 - `netcdf`, `npy`: likewise, with a layout. So are `hdf5` and `zarr` files that are not openPMD.
 - `vtk`, `xarray`, `torch`: likewise, through PyVista, a plug-in of xarray, or `torch.load`.
 
-Within one process, use `MemoryStream`.
+Within one process, use `memory.MemoryStream`.
 
 `readers` and `writers` have a module per format. They build on `openpmd`, which converts between
 frames and steps, on the formats' own packages (`adios`, `archive`, `hdf5`, `layouts`, `vtk`), and
@@ -31,7 +31,6 @@ from workflow.streams.backpressure import Backpressure, check_backpressure
 from workflow.streams.files.engines import FORMATS
 from workflow.streams.files.foreign import refuse_foreign
 from workflow.streams.files.series import detect_engine
-from workflow.streams.memory import MemoryStream
 from workflow.streams.openpmd.schema import check_encoding
 from workflow.streams.readers.opening import (
     READERS,
@@ -52,7 +51,6 @@ if TYPE_CHECKING:
 __all__ = [
     "Backpressure",
     "Contact",
-    "MemoryStream",
     "describe",
     "needs_layout",
     "open_reader",

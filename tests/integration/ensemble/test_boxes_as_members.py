@@ -8,6 +8,7 @@ import pytest
 from workflow import streams
 from workflow.data.types import Box, Frame, Grid, Series, Unit
 from workflow.errors import DataError
+from workflow.streams.memory import MemoryStream
 
 UNITS = dict.fromkeys(("T", "alpha"), Unit(si=1.0))
 GRID = Grid(shape=(4, 12), spacing_m=(1.0, 1.0))
@@ -27,7 +28,7 @@ FRAMES = [
 
 @pytest.mark.parametrize("engine", ["memory", "bp5"])
 def test_boxes_as_members(tmp_path, engine):
-    path, memory = tmp_path / "a.bp5", streams.MemoryStream(name="a", series=SERIES)
+    path, memory = tmp_path / "a.bp5", MemoryStream(name="a", series=SERIES)
     writer = memory if engine == "memory" else streams.open_writer(engine, path, SERIES)
     with pytest.raises(DataError, match=r"overlap.*source\.ensemble"):
         writer.put([replace(f, box=replace(f.box, offset=(0, 0))) for f in FRAMES])

@@ -13,7 +13,6 @@ import pytest
 
 from tests.support import secondary_stream_kit as kit
 from tests.support import stream_kit
-from workflow import streams
 from workflow.config.loader import validate
 from workflow.data import plugins
 from workflow.data.types import Hosting, StreamState
@@ -26,6 +25,7 @@ from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import Journal, read_journal
 from workflow.state.ledger import BoxOutcome, Ledger
+from workflow.streams.memory import MemoryStream
 
 pytestmark = pytest.mark.usefixtures("ray_session")
 
@@ -128,7 +128,7 @@ class Rig:
 def wanted():
     """The samples that the plasma gives where all its records come on one stream."""
     chain = tuple(plugins.build(stage, "chain") for stage in CHAIN)
-    stream = streams.MemoryStream(name="khi", series=kit.PLASMA.series())
+    stream = MemoryStream(name="khi", series=kit.PLASMA.series())
     reader = stream.reader()
     made = {}
     for frames in kit.PLASMA.iterations(1, hosting=Hosting.INLINE):

@@ -15,7 +15,7 @@ from workflow.data import plugins
 from workflow.data.types import Frame, Hosting
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
-from workflow.streams import MemoryStream
+from workflow.streams.memory import MemoryStream
 
 AXES = "xyz"
 FEW = Radiation(frequencies=16)

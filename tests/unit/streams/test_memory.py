@@ -9,7 +9,8 @@ from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.data.types import StreamState
 from workflow.errors import StreamError
-from workflow.streams import Backpressure, MemoryStream
+from workflow.streams import Backpressure
+from workflow.streams.memory import MemoryStream
 
 
 def iterations(reader):

@@ -15,7 +15,6 @@ from typing import Any, Protocol
 
 import numpy as np
 
-from workflow import streams
 from workflow.data import plugins
 from workflow.data.abilities import ragged
 from workflow.data.abilities.context_arrays import without_context
@@ -42,6 +41,7 @@ from workflow.ingest.local.pipeline import Pipeline
 from workflow.monitor.loggers.processes import check_loggers
 from workflow.state.checkpoint import inference_weights
 from workflow.streams.generator import is_generator
+from workflow.streams.memory import MemoryStream
 from workflow.system.tracebacks import describe_error
 from workflow.training.validation import fixed_set
 from workflow.training.validation.scoring import Normalisation
@@ -238,7 +238,7 @@ def _produced(
         for i, frames in enumerate(iterations):
             if i == 0 and plan.records is None:  # a generator's first output reveals them
                 chains.check(plan.chain, producer.offers())
-            stream = streams.MemoryStream(name=plan.config.source.name, series=producer.series())
+            stream = MemoryStream(name=plan.config.source.name, series=producer.series())
             stream.put(frames)
             arrival = stream.reader().poll()
             if arrival is not None:

@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import Protocol
 
-from workflow import streams
 from workflow.config.source import SourceConfig, secondary_engine
 from workflow.data.abilities.source_abilities import discard_iterations
 from workflow.data.contract import DataContract
@@ -27,6 +26,7 @@ from workflow.ingest.scheduling.member_stream import MemberStream
 from workflow.runtime.supervise import ProducerProcess
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.files.queue import unfinished_reason
+from workflow.streams.memory import MemoryStream
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact, contact_name, read_contact, writer_note_path
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
@@ -385,7 +385,7 @@ class InlineSource(_BaseSource):
         self._producer = producer
         self._seed = plan.config.seed
         self.live = False
-        self._stream = streams.MemoryStream(
+        self._stream = MemoryStream(
             name=self.name_of(first),
             pressure=self._source.stream.pressure(folder / "stream" / f"spool-{first}"),
             readers=plan.config.transforms.count + self._source.record,

@@ -17,11 +17,12 @@ process 0.5 s, about 200 MiB and a slow exit.
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import socket
 import sys
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from operator import itemgetter
 from typing import Any
@@ -293,12 +294,12 @@ class EngineStep:
                 else:
                     array = self._allocate(name, start, count, variable.Type())
                 arrays.append(array)
-                if array.size:  # the engine rejects empty transfers
+                for corner, part in self._transfers(start, array):
                     if count:
-                        variable.SetSelection((start, count))
-                    self._engine.Get(variable, array, mode)
-                    pending_bytes += array.nbytes
-                    pending += array.size if name in tables else 1  # a request for each block
+                        variable.SetSelection((corner, part.shape))
+                    self._engine.Get(variable, part, mode)
+                    pending_bytes += part.nbytes
+                    pending += part.size if name in tables else 1  # a request for each block
                     if pending >= AT_ONCE or pending_bytes >= AT_ONCE_BYTES:
                         self._engine.PerformGets()
                         pending = pending_bytes = 0
@@ -320,6 +321,22 @@ class EngineStep:
                 raise DataError(f"{name}: some of its elements were never written")
         self.bytes_read += sum(a.nbytes for a in arrays)
         return arrays
+
+    def _transfers(
+        self, start: tuple[int, ...], array: Array
+    ) -> Iterator[tuple[tuple[int, ...], Array]]:
+        """Yield the corner and the destination of each request for a selection.
+
+        A stream buffers each request twice, so a large one is cut into slabs. That is done only for
+        Billow's writers, because a compressed block would be transferred for each slab.
+        """
+        if array.nbytes <= AT_ONCE_BYTES or not self._indexed:
+            if array.size:  # the engine rejects empty transfers
+                yield start, array
+            return
+        rows = math.ceil(AT_ONCE_BYTES / array[:1].nbytes)
+        for first in range(0, len(array), rows):
+            yield (start[0] + first, *start[1:]), array[first : first + rows]
 
     def _fetch_compressed(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         try:

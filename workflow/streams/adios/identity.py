@@ -20,8 +20,6 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from filelock import SoftFileLease
-
 from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
 from workflow.streams.sst.access import NewListeners
 from workflow.streams.sst.routes import NUMBER, integer_attributes, writer_address
@@ -110,6 +108,8 @@ def claim(stream: str, number: int) -> bool:
         "born": start_time(os.getpid()),
         "host": machine_id(),
     }
+    from filelock import SoftFileLease  # slow, and only readers need it
+
     try:
         with (
             Path(stream + NUMBERS).open("a+") as file,

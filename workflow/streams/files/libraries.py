@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import warnings
 from functools import cache
-from importlib import metadata
 from pathlib import Path
 
 from workflow.errors import ConfigError
@@ -71,6 +70,8 @@ def xarray_engine(file: Path) -> str | None:
 @cache
 def _has_plugins() -> bool:
     """Return whether to ask xarray, whose import takes a second. GRIB is known without it."""
+    from importlib import metadata  # slow, and a `Writer` imports this module
+
     names = {entry.name for entry in metadata.entry_points(group="xarray.backends")}
     return bool(names - {"cfgrib", *BUILT_IN})
 

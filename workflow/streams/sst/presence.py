@@ -15,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import enum
 import functools
-import importlib.metadata
 import json
 import math
 import os
@@ -200,6 +199,8 @@ def _writer_state(facts: Mapping[str, Any]) -> WriterState:
 @functools.cache
 def adios_version() -> str:
     """Return the installed ADIOS2 version without importing the package."""
+    import importlib.metadata  # slow, and a `Writer` imports this module
+
     try:
         return importlib.metadata.version("adios2")
     except importlib.metadata.PackageNotFoundError:

@@ -57,8 +57,8 @@ class GatheringService(WriterService):
         self._writer.skip(discarded)
         self._writer.put_layout(layout)
         self._length = 1
-        # Attributes outlast their step, so followers need only their own.
-        self._form = replace(layout, variables={}, attributes={})
+        # Attributes outlast their step, and any array would keep the call's memory in use.
+        self._form = replace(layout, variables={}, attributes={}, varying={})
         return self._report()
 
     def put_followers(self, followers: list[Follower], discarded: int) -> WriterReport:
