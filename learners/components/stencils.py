@@ -2,12 +2,13 @@
 
 A prediction passes a large grid through the chain in slabs along its longest axis. Each stencil
 keeps the last planes that it has seen, so no cell is computed twice. The features then stay in the
-cache, and their memory does not grow with that axis.
+cache, and their memory does not grow with that axis. A large batch passes in groups of samples.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ from learners.runtime.tracing import is_traced
 SLAB_CELLS, GPU_SLAB_CELLS = 2**13, 2**22
 FEWEST_PLANES = 4  # of a slab; a thinner one would mostly copy its halo
 FEWEST_SLABS = 4
+GROUP_SLABS = 2  # as many cells are predicted together, if the samples are smaller
 CHANNELS_LAST = {4: torch.channels_last, 5: torch.channels_last_3d}  # by the axes of a tensor
 
 
@@ -40,8 +42,12 @@ def apply_stencils(stencils: Sequence[Stencil], fields: Tensor, periodic: Sequen
     """Return the result of the last stencil. Edges that are not periodic repeat their cells."""
     if torch.is_grad_enabled() or is_traced([fields]):
         return _at_once(stencils, fields, periodic)
-    axis = max(range(2, fields.ndim), key=fields.size)
     cells = SLAB_CELLS if fields.is_cpu else GPU_SLAB_CELLS
+    samples = max(1, GROUP_SLABS * cells // max(1, fields.shape[2:].numel()))
+    if len(fields) > samples:  # these need no halos between them
+        groups = fields.tensor_split(math.ceil(len(fields) / samples))
+        return torch.cat([apply_stencils(stencils, group, periodic) for group in groups])
+    axis = max(range(2, fields.ndim), key=fields.size)
     planes = max(FEWEST_PLANES, cells // max(1, fields[:, 0].numel() // fields.shape[axis]))
     if fields.shape[axis] < FEWEST_SLABS * planes:
         return _at_once(stencils, _for_prediction(fields), periodic).contiguous()

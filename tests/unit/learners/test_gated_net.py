@@ -90,6 +90,16 @@ def test_training_and_predictions_in_slabs_equal_plain_layers(
         torch.testing.assert_close(network(x), expected, rtol=0, atol=1e-4)
 
 
+def test_many_small_grids_are_predicted_in_groups_without_extra_cells():
+    network, cells = random_network(2, periodic=True).float(), []
+    x = torch.randn(30, 2, 40, 56)
+    expected = plain_forward(network, x)
+    network.last.register_forward_hook(lambda _, __, output: cells.append(output.shape))
+    with torch.no_grad():
+        torch.testing.assert_close(network(x), expected, rtol=0, atol=1e-4)
+    assert cells == [(6, 2, 40, 56)] * 5
+
+
 def test_a_large_grid_reaches_no_layer_at_once():
     network, cells = random_network(1).float(), []
     for layer in (network.first, *network.layers, network.last):
