@@ -1,7 +1,7 @@
 """Read a member's live stream in a helper process, as a dying writer can crash or hang its reader.
 
-The helper reads ahead, and sends small outputs many at a time. After a stream has ended cleanly it
-serves the next member, which saves starting a process.
+The helper reads ahead, and sends all small outputs that have arrived, such as a burst. After a
+stream has ended cleanly it serves the next member, which saves starting a process.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from workflow.data.types import StreamState
 from workflow.errors import BillowError, NodeLost, StreamTimeout
 from workflow.ingest.ensemble.feeds import Output, StreamFeed
 from workflow.ingest.ensemble.idle_helpers import keep_idle_helper, take_idle_helper
+from workflow.streams.bursts import MOST_OUTPUTS
 from workflow.streams.openpmd.step import UNFORWARDED, take_warnings
 from workflow.streams.sst.contact import GRACE_S, explain_hang
 from workflow.streams.sst.presence import adios_version
@@ -28,9 +29,7 @@ from workflow.system.process.helper import HelperLost, HelperProcess
 from workflow.system.process.service import Service
 from workflow.system.processes import python_environment
 
-MAX_OUTPUTS = 32  # in one reply
 MAX_BYTES = 2**20  # a reply of this size takes no further output
-GATHER_S = 0.1  # for which the first output of a reply waits for others
 START_S = 600.0  # for the imports of a helper, which a parallel file system can delay
 FIRST_PAUSE_S = 1e-3  # between polls of the stream
 
@@ -66,17 +65,16 @@ class FeedService(Service):
 
     def _fill(self, reply: Outputs) -> None:
         backoff = Backoff(FIRST_PAUSE_S)
-        until = float("inf")
         size = 0
-        while len(reply.outputs) < MAX_OUTPUTS and size < MAX_BYTES and time.monotonic() < until:
+        while len(reply.outputs) < MOST_OUTPUTS and size < MAX_BYTES:
             output = self._feed.poll()
             if output is not None:
                 reply.outputs.append(output)
                 size += output.content.nbytes
-                until = min(until, time.monotonic() + GATHER_S)
-                backoff.reset()
             elif self._feed.state() in OVER:
                 reply.state = self._feed.state()
+                return
+            elif reply.outputs:
                 return
             else:
                 time.sleep(backoff.next_s())
