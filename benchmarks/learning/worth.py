@@ -23,6 +23,7 @@ import torch
 from rich.console import Console
 from rich.table import Table
 from scipy import signal
+from threadpoolctl import threadpool_limits
 
 import billow
 from benchmarks.common.processes import call
@@ -128,6 +129,7 @@ def compare(name: str, flow: Flow, overrides: Sequence[str] = ()) -> list[dict[s
 def run(quick: bool = False) -> list[dict[str, Any]]:
     """Return the errors and times of all flows."""
     torch.set_num_threads(1)
+    threadpool_limits(1)  # idle threads of BLAS would spin, and double a solver's CPU time
     if quick:
         return compare("gas", FLOWS["gas"]._replace(cells=48), FEW_STEPS)
     return [found for name, flow in FLOWS.items() for found in compare(name, flow)]

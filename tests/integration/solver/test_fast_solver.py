@@ -1,0 +1,54 @@
+"""A run on a solver whose small outputs travel in bursts."""
+
+import subprocess
+import sys
+
+import pytest
+
+import billow
+from tests.support.solvers import CONFIG
+from workflow.system.processes import python_environment
+
+pytestmark = pytest.mark.slow
+
+OUTPUTS = 600
+SOLVER = f"""
+import sys, billow, numpy as np
+T = np.random.default_rng(0).normal(size=(20, 28))
+with billow.Writer(sys.argv[1]) as writer:
+    for output in range({OUTPUTS}):
+        writer.write(output, {{"T": T}})
+        T = np.roll(T, 1, 1)
+"""
+FAST_TRAINING = ("replay.batches_per_sample=0.1", "validation.evaluate_every=30")
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def start_solver(path):
+    return subprocess.Popen([sys.executable, "-c", SOLVER, path], env=python_environment())
+
+
+@pytest.mark.parametrize(("inline", "readers"), [(True, 1), (False, 1), (False, 2)])
+def test_the_weights_and_the_ledger_are_those_of_a_file(inline, readers):
+    settings = (*FAST_TRAINING, f"transforms.count={readers}", "learners.threads=1")
+    assert start_solver("state.bp5").wait() == 0
+    of_file = billow.run(CONFIG, *settings, "source.contact=state.bp5", out="file", inline=True)
+    with start_solver("state.sst") as solver:
+        live = billow.run(CONFIG, *settings, out="live", inline=inline)
+    assert solver.returncode == 0
+    for key in ("weights_digest", "samples", "frames_lost", "ledger_closed"):
+        assert live.summary[key] == of_file.summary[key], key
+
+
+def test_the_ledger_counts_the_bursts_of_a_killed_reader():
+    fault = "faults=[{actor: transform-0, signal: KILL, at_step: 10}]"
+    with start_solver("state.sst") as solver:
+        run = billow.run(CONFIG, *FAST_TRAINING, "transforms.count=1", fault, out="live")
+    assert solver.returncode == 0
+    assert run.summary["ledger_closed"]
+    assert run.summary["frames_produced"] == OUTPUTS
+    assert 0 < run.summary["frames_lost"] <= 5 * 32
