@@ -13,7 +13,7 @@ import pytest
 import billow
 from tests.support import stream_kit as kit
 from workflow import streams
-from workflow.streams import bursts
+from workflow.streams.openpmd import bursts
 from workflow.streams.sst.presence import contact_text
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.status import OVER

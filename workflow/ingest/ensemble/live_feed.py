@@ -17,7 +17,7 @@ from workflow.data.types import StreamState
 from workflow.errors import BillowError, NodeLost, StreamTimeout
 from workflow.ingest.ensemble.feeds import Output, StreamFeed
 from workflow.ingest.ensemble.idle_helpers import keep_idle_helper, take_idle_helper
-from workflow.streams.bursts import MOST_OUTPUTS
+from workflow.streams.openpmd.bursts import MOST_OUTPUTS
 from workflow.streams.openpmd.step import UNFORWARDED, take_warnings
 from workflow.streams.sst.contact import GRACE_S, explain_hang
 from workflow.streams.sst.presence import adios_version

@@ -19,8 +19,8 @@ import numpy as np
 from workflow.data.arrays.ranges import Draw, Ranges, select_ranges
 from workflow.data.types import Array, Box, Dimension, Dropped, Frame, Key, Series, Unit
 from workflow.errors import DataError, StreamError
-from workflow.streams.bursts import STAMPS
 from workflow.streams.openpmd.boxes import adopt_boxes, find_boxes
+from workflow.streams.openpmd.bursts import STAMPS
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.labels import DATE, LABEL, SECONDARY, decode_label, decode_secondary
 from workflow.streams.openpmd.layout import LayoutStep
@@ -180,7 +180,7 @@ class Iteration:
 
     @property
     def is_burst(self) -> bool:
-        """Whether `copy` also returns later outputs; see `workflow.streams.bursts`."""
+        """Whether `copy` also returns later outputs; see `workflow.streams.openpmd.bursts`."""
         return STAMPS in self._step.variables()
 
     def offers(self) -> tuple[str, ...]:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from workflow.errors import StreamBroken
-from workflow.streams import bursts
+from workflow.streams.openpmd import bursts
 from workflow.streams.openpmd.iteration import Iteration, open_layout
 from workflow.streams.openpmd.layout import LayoutStep
 from workflow.streams.openpmd.schema import Layout

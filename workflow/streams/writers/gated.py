@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from workflow.streams import bursts
+from workflow.streams.openpmd import bursts
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.sst.contact import Contact, contact_name
 from workflow.streams.sst.gate import Gate

@@ -13,8 +13,8 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
-from workflow.streams import bursts
-from workflow.streams.bursts import Follower
+from workflow.streams.openpmd import bursts
+from workflow.streams.openpmd.bursts import Follower
 from workflow.streams.openpmd.schema import AttributeSet, Layout
 from workflow.streams.writers.proxy import ProxyWriter, WriterReport, WriterService, WriterSetup
 from workflow.system.process.channel import SharedMemoryChannel
