@@ -60,7 +60,7 @@ def for_learners(config: Config) -> AbstractContextManager[None]:
 
 def for_readers(config: Config) -> AbstractContextManager[None]:
     """Return that of the readers. With their malloc cache, a learner's heap would grow tenfold."""
-    modules = [*READERS]
+    modules = [*READERS, KERNELS] if _expects_large_fields(config) else [*READERS]
     if module := _module_of_members(config.source):
         modules += [*MEMBERS, module, *FORKED_MEMBERS]
     return _for_run(config, modules, reader_environment(python_environment()))
@@ -90,8 +90,6 @@ def _for_run(
     several_threads = any(cpus >= 2 for cpus in config.cluster.cpus.values())  # for NumPy
     if config.cluster.address is not None or has_ray or several_threads or not is_tested():
         return nullcontext()
-    if _expects_large_fields(config):
-        modules = [*modules, KERNELS]
     return running(modules, DEFAULTS | OWN_RAY | LOCAL_RAY | environment | QUIET | NO_ROUTE_LOOKUP)
 
 
