@@ -99,6 +99,11 @@ class Channels(_FieldStage):
     def channel_names(self, frame: Frame) -> list[str]:
         return meshes.channel_names(frame, self.records)
 
+    @property
+    def draws(self) -> bool:
+        """Whether it may use its random generator, as a subclass may."""
+        return type(self) is not Channels
+
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         found = _inspected(self, frame, self.records)
         if isinstance(found, Dropped):
@@ -250,6 +255,11 @@ class NextStep(_FieldStage):
         if len(_present(frame, self.records)) == len(self.records):
             arrays[NOW] = _stack(frame, self.records)
         return arrays
+
+    @property
+    def draws(self) -> bool:
+        """Whether it may use its random generator, as a subclass may."""
+        return type(self) is not NextStep
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         arrays = dict(frame.arrays)

@@ -45,7 +45,7 @@ class Function:
         target = self.function.target
         return target.augments if supports(target, DeclaresAugmentation) else None
 
-    @property
+    @cached_property
     def draws(self) -> bool:
         """Whether the function takes a random generator."""
         return "rng" in (parameters_of(self.function.target) or ())

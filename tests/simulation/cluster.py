@@ -190,7 +190,9 @@ class SimulatedCluster:
 
         return self._submit(node, method, work, payloads)
 
-    def gather(self, node, method, *, most, payloads, wait_s, arguments=(), patient=False):
+    def gather(
+        self, node, method, *, most, payloads, wait_s, arguments=(), patient=False, fetched=False
+    ):
         def work():
             results, found, until = [], [], self.now + wait_s
             while len(results) < (most if patient else 1):

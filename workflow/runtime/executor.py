@@ -252,6 +252,7 @@ class Executor(Protocol):
         wait_s: float,
         arguments: Sequence[Any] = (),
         patient: bool = False,
+        fetched: bool = False,
     ) -> ActorFuture:
         """Call a method repeatedly and collect up to `most` results in one round trip.
 
@@ -261,7 +262,8 @@ class Executor(Protocol):
 
         Returns:
             A future whose result lists the metadata of each call, or is None if nothing arrived
-            within `wait_s` seconds. Its `payloads` holds one tuple of references per call.
+            within `wait_s` seconds. Its `payloads` holds one tuple of references per call. If the
+            caller will have them `fetched`, they travel with the result, and `result` sets them.
         """
         ...
 
@@ -468,6 +470,7 @@ class InlineExecutor:
         wait_s: float,
         arguments: Sequence[Any] = (),
         patient: bool = False,
+        fetched: bool = False,
     ) -> ActorFuture:
         if node in self._dead:
             return self.call(node, method, payloads=payloads)

@@ -18,6 +18,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -251,6 +252,13 @@ class _Move(ActorFuture):
     """A call whose payloads are copies of `sources`."""
 
     sources: Sequence[RaySource]
+
+
+@dataclass(eq=False, kw_only=True)
+class _Fetched(ActorFuture):
+    """A `gather` whose one object also has the payloads, of which `each` result has so many."""
+
+    each: int
 
 
 @dataclass(frozen=True)
@@ -686,10 +694,14 @@ class RayExecutor:
         wait_s: float,
         arguments: Sequence[Any] = (),
         patient: bool = False,
+        fetched: bool = False,
     ) -> ActorFuture:
-        remote = node.engine.gather.options(num_returns=1 + most * payloads)
-        reference, *rest = remote.remote((method, most, payloads, wait_s, arguments, patient))
-        each = tuple(tuple(rest[i : i + payloads]) for i in range(0, len(rest), payloads))
+        order = (method, most, payloads, wait_s, arguments, patient)
+        if fetched:
+            whole = node.engine.gather.remote(order)
+            return _Fetched(node=node, method=method, reference=whole, payloads=(), each=payloads)
+        reference, *rest = node.engine.gather.options(num_returns=1 + most * payloads).remote(order)
+        each = tuple(batched(rest, payloads, strict=True))
         return ActorFuture(node=node, method=method, reference=reference, payloads=each)
 
     def wait(self, calls: Sequence[ActorFuture], timeout_s: float) -> list[ActorFuture]:
@@ -745,6 +757,9 @@ class RayExecutor:
         except ray.exceptions.RayError as e:  # out of memory, an object lost, a node gone
             self._helpers.forget(call.node)
             raise NodeLost(f"{call.node.name}: {type(e).__name__} ({_failure_reason(e)})") from e
+        if isinstance(call, _Fetched):
+            value, *rest = value
+            call.payloads = tuple(batched(rest, call.each, strict=True))
         if call.method == "start":
             call.node.gpus = value.gpus
             if value.misplaced:

@@ -38,7 +38,7 @@ from workflow.streams.status import OVER
 
 POLL_S = 0.002  # between polls of feeds that have no output
 QUICK_S = 0.05  # samples wait for further outputs only as long as those take less than this
-BURST = 16  # small, quick outputs that a member computes in a row
+BURST = 16  # small, quick outputs that are taken from a feed in a row
 
 
 @dataclass
@@ -201,7 +201,7 @@ class MemberActor:
                     if self._slow:
                         break
                     length = min(BURST, LARGE_BYTES // max(1, opened.size_bytes))
-                    in_burst = state is not None and len(update.outputs) < length
+                    in_burst = len(update.outputs) < length
         except BillowError as e:
             update.failure = str(e)
         if update.failure or update.state in OVER:

@@ -19,6 +19,7 @@ class FieldCheck:
     """The last stage of a field chain without a time window. It checks frames in stream order."""
 
     reads_only_needs = True
+    draws = False
 
     @cached_property
     def windows(self) -> TimeWindows:

@@ -446,6 +446,8 @@ class IngestCoordinator:
         options: dict[str, Any] = {"arguments": (lease.slots,)} if lease.slots else {}
         if lease.share is not None:
             options = {"arguments": (lease.slots, lease.share), "patient": True}
+        elif self.in_flight.ordered is not None and len(self.in_flight.groups) == 1:
+            options["fetched"] = not lease.slots  # the driver adds these frames to their windows
         call = self._executor.gather(
             reader.node,
             "poll_and_transform",
