@@ -290,3 +290,18 @@ def main(how, engine, path, encoding="variable_based", readers="1", *more):
 
 if __name__ == "__main__":
     main(*sys.argv[1:])
+
+
+def viewer_script(stream: str, field: str) -> str:
+    """Return a plain ADIOS2 program that prints a field's first value in each step."""
+    return f"""
+import sys
+sys.modules["torch"] = None
+import adios2
+library = adios2.Adios()
+io = library.declare_io("viewer")
+io.set_engine("SST")
+with adios2.Stream(io, "{stream}", "r") as stream:
+    for _ in stream.steps(timeout=100):
+        print(int(stream.read("/data/fields/{field}")[0]), flush=True)
+"""

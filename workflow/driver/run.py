@@ -200,10 +200,8 @@ class Run(BaseRun):
             if self.learners.initial_state is None and self.stop_asked:
                 raise StopWaiting  # the learners may never get their resources
             self._schedule.compare(self.training.steps, is_all=self.status == "ended")
-            if self.stop_asked and resume.is_external_live_stream(self.plan) and self.ingest.over():
-                self.feed.insert_all(self.ingest.ready)  # a resume could not read them again
             ending.save_weights()
-            self._conclude(checkpointer, leave)
+            self._conclude(checkpointer)
         except (Exception, SystemExit) as e:
             self._stop.waiting = False
             ending.save_after_error(e, leave=leave, feed_failed=self._feed_failed)
@@ -217,7 +215,7 @@ class Run(BaseRun):
     def _factory_on(self, executor: Executor) -> ActorFactory:
         return ActorFactory(executor, self.plan, self.source.make_reader(), self.folder)
 
-    def _conclude(self, checkpointer: Checkpointer, leave: Callable[[], None]) -> None:
+    def _conclude(self, checkpointer: Checkpointer) -> None:
         conclusion = Conclusion(
             self.data_path,
             self.training,
@@ -225,7 +223,7 @@ class Run(BaseRun):
             config=self.config,
             callbacks=self.callbacks,
             is_stopping=lambda: bool(self.stop_asked),
-            leave=leave,
+            leave=self._stop_reading,
             watch_faults=self._faults.turn,
         )
         over = threading.Event()
@@ -248,6 +246,11 @@ class Run(BaseRun):
             self.fail(problem)
         elif self.losses:
             self._name_remedy()
+
+    def _stop_reading(self) -> None:
+        self._leave_stream(self.executor)
+        if self.stop_asked and resume.is_external_live_stream(self.plan):
+            self.feed.insert_all(self.ingest.ready)  # a resume could not read them again
 
     def _name_remedy(self) -> None:
         steps = self.training.steps

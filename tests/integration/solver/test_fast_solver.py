@@ -1,12 +1,17 @@
 """A run on a solver whose small outputs travel in bursts."""
 
+import json
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 import billow
+from tests.support import stream_kit as kit
 from tests.support.solvers import CONFIG
+from workflow.streams.sst.presence import contact_text
+from workflow.streams.sst.step_range import StepRange
 from workflow.system.processes import python_environment
 
 pytestmark = pytest.mark.slow
@@ -32,6 +37,10 @@ def start_solver(path):
     return subprocess.Popen([sys.executable, "-c", SOLVER, path], env=python_environment())
 
 
+def has_written(outputs):
+    return StepRange("state.sst").outputs_given(contact_text(Path("state.sst"))) > outputs
+
+
 @pytest.mark.parametrize(("inline", "readers"), [(True, 1), (False, 1), (False, 2)])
 def test_the_weights_and_the_ledger_are_those_of_a_file(inline, readers):
     settings = (*FAST_TRAINING, f"transforms.count={readers}", "learners.threads=1")
@@ -44,11 +53,28 @@ def test_the_weights_and_the_ledger_are_those_of_a_file(inline, readers):
         assert live.summary[key] == of_file.summary[key], key
 
 
-def test_the_ledger_counts_the_bursts_of_a_killed_reader():
+def test_a_killed_reader_loses_no_burst():
     fault = "faults=[{actor: transform-0, signal: KILL, at_step: 10}]"
     with start_solver("state.sst") as solver:
         run = billow.run(CONFIG, *FAST_TRAINING, "transforms.count=1", fault, out="live")
     assert solver.returncode == 0
     assert run.summary["ledger_closed"]
     assert run.summary["frames_produced"] == OUTPUTS
-    assert 0 < run.summary["frames_lost"] <= 5 * 32
+    assert run.summary["frames_lost"] == 0
+
+
+@pytest.mark.parametrize(("inline", "readers"), [(True, 1), (False, 1), (False, 2)])
+def test_a_stop_and_a_resume_lose_no_burst(inline, readers):
+    settings = ("replay.batches_per_sample=1", f"transforms.count={readers}")
+    Path("config.json").write_text(json.dumps(CONFIG))
+    command = [sys.executable, "-m", "billow", "run", "config.json", *settings, "--out", "live"]
+    with start_solver("state.sst") as solver:
+        with subprocess.Popen(command + ["--inline"] * inline, env=python_environment()) as run:
+            kit.wait_for(lambda: has_written(OUTPUTS // 3), "a third of the outputs")
+            run.terminate()
+        assert run.returncode == 130
+        resumed = billow.resume("live", inline=inline).summary
+    assert solver.returncode == 0
+    assert resumed["ledger_closed"]
+    assert resumed["frames_produced"] == OUTPUTS
+    assert resumed["frames_lost"] <= readers - 1  # an output of which only one reader had a part

@@ -32,17 +32,7 @@ pytestmark = pytest.mark.medium
 
 FIELD = {"T": np.zeros(4)}
 NOTE = RunStatusFile("state.sst")
-VIEWER = """
-import sys
-sys.modules["torch"] = None
-import adios2
-library = adios2.Adios()
-io = library.declare_io("viewer")
-io.set_engine("SST")
-with adios2.Stream(io, "state", "r") as stream:
-    for _ in stream.steps(timeout=100):
-        print(int(stream.read("/data/fields/T")[0]), flush=True)
-"""
+VIEWER = kit.viewer_script("state", "T")
 OWN_LOOP = """
 import pathlib, signal, sys, time, billow
 if sys.argv[1] == "handles":

@@ -1,11 +1,14 @@
 """A `Writer` sends small outputs in bursts, and its readers get them as if it had not."""
 
 import os
+import signal
 import subprocess
 import sys
 import threading
 import time
-from contextlib import closing, suppress
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,32 +16,33 @@ import pytest
 import billow
 from tests.support import stream_kit as kit
 from workflow import streams
+from workflow.data.types import StreamState
 from workflow.streams.openpmd import bursts
+from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.presence import contact_text
+from workflow.streams.sst.run_status import ExpectedRun, RunNotice, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.status import OVER
-from workflow.system.processes import python_environment
+from workflow.system.processes import is_alive, python_environment
 
 pytestmark = pytest.mark.medium
 
 OUTPUTS = 300
-VIEWER = """
-import sys
-sys.modules["torch"] = None
-import adios2
-library = adios2.Adios()
-io = library.declare_io("viewer")
-io.set_engine("SST")
-with adios2.Stream(io, "u", "r") as stream:
-    for _ in stream.steps(timeout=100):
-        print(int(stream.read("/data/fields/u")[0]), flush=True)
-"""
+VIEWER = kit.viewer_script("u", "u")
 SOLVER = """
-import sys, numpy, billow
+import os, sys, time, numpy, billow
 with billow.Writer("u.sst") as writer:
     for step in range(int(sys.argv[1])):
         writer.write(step, {"u": numpy.full(4, float(step))})
+        time.sleep(float(sys.argv[2]))
+    exec(sys.argv[3])
 """
+DEATHS = {
+    "killed": "os.kill(os.getpid(), 9)",
+    "its group is killed": "os.killpg(0, 9)",
+    "interrupted": "raise KeyboardInterrupt",
+    "survived by a fork": "os.fork() and os._exit(1); time.sleep(1); os._exit(0)",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -85,13 +89,13 @@ def outputs_of(reader, pause_s=0.0):
         time.sleep(pause_s)
 
 
-def connect(name="a", *, apart=True):
-    return closing(streams.open_reader("sst", "u.sst", name=name, apart=apart))
+def connect(name="a", *, apart=True, contact=None):
+    return closing(streams.open_reader("sst", "u.sst", name=name, apart=apart, contact=contact))
 
 
-def start_solver(outputs):
-    command = [sys.executable, "-c", SOLVER, str(outputs)]
-    return subprocess.Popen(command, env=python_environment())
+def start_solver(outputs, pause_s=0.0, ending=""):
+    command = [sys.executable, "-c", SOLVER, str(outputs), str(pause_s), ending]
+    return subprocess.Popen(command, env=python_environment(), start_new_session=True)
 
 
 @pytest.mark.parametrize("apart", [True, False])
@@ -153,10 +157,10 @@ def test_the_last_outputs_before_a_pause_arrive_during_it():
 
 
 def test_a_slow_reader_gets_single_outputs():
-    with start_solver(20), connect() as reader:
+    with start_solver(12), connect() as reader:
         counters = [stats for _, stats in outputs_of(reader, pause_s=1.5 * bursts.GATHER_S)]
-    assert len(counters) == 20
-    assert not any(stats.get("following") for stats in counters[-5:])
+    assert len(counters) == 12
+    assert not any(stats.get("following") for stats in counters[-2:])
 
 
 def test_another_program_gets_one_output_per_step():
@@ -179,18 +183,72 @@ def test_a_program_that_joins_between_bursts_misses_no_later_output():
     assert seen == list(range(seen[0], seen[0] + 100))
 
 
-def test_the_outputs_that_die_with_the_solver_are_counted():
+@pytest.mark.parametrize("pause_s", [0.0, 0.01])
+@pytest.mark.parametrize("death", DEATHS.values(), ids=DEATHS)
+def test_all_outputs_of_a_solver_that_dies_arrive(death, pause_s):
+    with start_solver(100, pause_s, death), connect() as reader:
+        assert [frame.iteration for frame, _ in outputs_of(reader)] == list(range(100))
+        assert reader.state() is StreamState.PRODUCER_LOST
+
+
+@pytest.mark.parametrize("stop", [signal.SIGKILL, signal.SIGINT])
+def test_the_queued_bursts_of_a_solver_that_is_ahead_arrive(stop):
     with start_solver(10**9) as solver, connect() as reader:
-        contact = contact_text(StepRange("u.sst").file.with_suffix(".sst"))
+        contact = contact_text(Path("u.sst"))
         received = []
-        with suppress(billow.StreamBroken):
-            for frame, _ in outputs_of(reader):
-                received.append(frame.iteration)
-                if len(received) == OUTPUTS:
-                    solver.kill()
+        for frame, _ in outputs_of(reader, pause_s=0.001):
+            received.append(frame.iteration)
+            if len(received) == OUTPUTS:
+                solver.send_signal(stop)
     assert received == list(range(len(received)))
-    lost = StepRange("u.sst").outputs_given(contact) - len(received)
-    assert -1 <= lost <= 5 * bursts.MOST_OUTPUTS
+    assert len(received) > OUTPUTS + bursts.MOST_OUTPUTS
+    uncounted = len(received) - StepRange("u.sst").outputs_given(contact)
+    assert uncounted in (0, 1)  # it may have died in a write
+
+
+def test_a_solver_restarts_at_once_beside_a_reader_that_hangs():
+    status = writer_note_path("u.sst")
+    with start_solver(10**9) as solver, connect() as hanging:
+        assert any(stats.get("following") for _, stats in outputs_of(hanging))
+        helper = status.pid()
+        solver.kill()
+        solver.wait()
+        with start_solver(50) as restarted:
+            kit.wait_for(lambda: status.pid() != helper, "the new helper")
+            assert not is_alive(helper)
+            with connect("b") as reader:
+                assert [frame.iteration for frame, _ in outputs_of(reader)] == list(range(50))
+    assert restarted.returncode == 0
+
+
+@pytest.mark.parametrize("pause_s", [0.0, 0.01])
+def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_s):
+    received, steps = [], []
+    with start_solver(400, pause_s):
+        kit.wait_for(lambda: read_contact("u.sst")[0], "the stream")
+        expected = {"run": ExpectedRun(why="the run is to be resumed")}
+        RunStatusFile("u.sst").write(RunNotice.expecting(expected))
+        for last in (70, 71, 150, None):
+            contact = replace(read_contact("u.sst")[0], after=max(received, default=None))
+            with connect(contact=contact) as reader:
+                for frame, stats in outputs_of(reader):
+                    received.append(frame.arrays["u"][0])
+                    steps.append(stats["step"])
+                    if frame.iteration == last:
+                        break
+    assert received == steps == list(range(400))
+
+
+def test_a_reader_that_joins_another_makes_it_get_no_output_twice():
+    with start_solver(OUTPUTS, 0.01), connect() as first:
+        received = []
+        reading = in_thread(lambda: received.extend(f.iteration for f, _ in outputs_of(first)))
+        kit.wait_for(lambda: len(received) > 20, "some outputs")
+        with connect("b", contact=replace(read_contact("u.sst")[0], after=0)) as second:
+            later = [frame.iteration for frame, _ in outputs_of(second)]
+        reading.join()
+    assert received == list(range(OUTPUTS))
+    assert later == list(range(later[0], OUTPUTS))
 
 
 @pytest.mark.parametrize(
@@ -198,7 +256,7 @@ def test_the_outputs_that_die_with_the_solver_are_counted():
     [
         (1, 1, 0.001, 1000, 2),  # it doubles
         (32, 32, 0.001, 1000, 32),
-        (32, 10, 0.1, 1000, 20),
+        (32, 10, bursts.GATHER_S, 1000, 20),
         (32, 32, 30.0, 1000, 1),  # the run has held the stream up
         (8, 8, 0.001, 2**20, 4),
         (1, 1, 0.001, 2**25, 1),

@@ -14,10 +14,10 @@ from workflow.data.arrays.stored import LARGE_BYTES
 from workflow.data.types import StreamState
 from workflow.errors import NodeLost
 from workflow.ingest.ensemble.used_records import UsedRecords
-from workflow.streams.openpmd.iteration import BASE, Iteration, open_layout
+from workflow.streams.openpmd.iteration import Iteration, open_layout
 from workflow.streams.openpmd.labels import LABEL, decode_label
 from workflow.streams.openpmd.layout import LayoutStep
-from workflow.streams.openpmd.schema import PATCHES, Layout, stored_type
+from workflow.streams.openpmd.schema import BASE, PATCHES, Layout, stored_type
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.system.output_timer import Pace
 

@@ -19,9 +19,9 @@ from workflow.streams.files.queue import existing_files
 from workflow.streams.files.series import detect_engine
 from workflow.streams.join import Join, PolledInput
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.openpmd.iteration import BASE, Iteration
+from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.labels import SECONDARY, decode_secondary, encode_secondary
-from workflow.streams.openpmd.schema import MESHES, PARTICLES, PATCHES, Layout
+from workflow.streams.openpmd.schema import BASE, MESHES, PARTICLES, PATCHES, Layout
 from workflow.streams.openpmd.step import StreamWarnings, path_of
 from workflow.streams.sst.contact import read_contact
 

@@ -39,9 +39,8 @@ from workflow.ingest.ensemble.steering import SteeredDesign, build_proposer
 from workflow.ingest.ensemble.used_records import UsedRecords
 from workflow.state.journal import Journal
 from workflow.streams.layouts.spec import SourceLayout
-from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.openpmd.labels import LABEL, encode_label
-from workflow.streams.openpmd.schema import SNAPSHOT, Layout
+from workflow.streams.openpmd.schema import BASE, SNAPSHOT, Layout
 from workflow.system.output_timer import Pace, pace_fields
 
 log = logging.getLogger(__name__)

@@ -361,7 +361,7 @@ class IngestCoordinator:
         late = self._live and self.in_flight.begun
         reader.tried = contact
         reader.note_connecting(directly=self._live and not late)
-        self._call_open(reader, replace(contact, late=late))
+        self._call_open(reader, replace(contact, late=late, after=self.in_flight.last_received))
 
     def _call_open(self, reader: ReaderState, contact: Contact) -> None:
         self._call(reader, partial(self._on_admission, contact), "open", self.stream, contact)

@@ -115,6 +115,7 @@ class InFlight:
         begun: Whether any iteration of the current stream was assigned.
         newest: The number of the last one that was, or -1.
         records: The records of that iteration.
+        last_received: The same number, or else that of the stream before a resume, if any.
         iterations: How many were assigned since the run started or resumed.
         earlier: How many were before it resumed.
         usual_slots: The slots for the latest iteration that had usable records; see `packing`.
@@ -208,6 +209,7 @@ class InFlight:
             self._has_spectra and self._foreign and stream_generation(stream) > 1
         )
         self.newest = -1
+        self.last_received: int | None = None
         self.steady_deal: SteadyDeal | None = None
         self._assigned = Progressions()  # iteration numbers, including those before a resume
         self._highest = -1  # of those
@@ -342,7 +344,7 @@ class InFlight:
         self.iterations += 1
         self.begun = True
         self.records = info.records
-        self.newest = info.number
+        self.newest = self.last_received = info.number
         self._highest = max(self._highest, info.number)
         chosen, iteration.begins_turn = self._choose(info, ordinal)
         if info.usable and info.member is None:
@@ -791,6 +793,8 @@ class InFlight:
         self._held_out.known = Progressions({key.iteration for key in keys})
         self.order.counts_before_join = not keys
         self._resumed = True
+        if streams := {stream for stream, _, _ in keys.counted()}:
+            self.last_received = int(keys.iterations(max(streams, key=stream_generation))[-1])
         if position["stream"] == self.stream:
             self._to_repeat = position["fingerprint"]
             self._highest = position["after"]

@@ -15,7 +15,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -388,7 +388,8 @@ class StreamJoin:
         elif self._may_be_written_anew(stream):
             stream.open_failure = "it is older than the live stream"
         else:
-            self._call_open(stream, contact)
+            after = stream.newest if stream.newest >= 0 else self._in_flight.last_received
+            self._call_open(stream, replace(contact, after=after))
 
     def _call_open(self, stream: SecondaryStream, contact: Contact) -> None:
         self._call(stream, partial(self._on_opened, contact), "open", stream.name, contact)

@@ -13,9 +13,8 @@ from workflow.streams.layouts.numbering import Stamp
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.layouts.points import EdgeCache, Points
 from workflow.streams.layouts.store import LastingStore, Store
-from workflow.streams.openpmd.iteration import BASE
 from workflow.streams.openpmd.labels import DATE, LABEL, check_parameters, encode_label
-from workflow.streams.openpmd.schema import MESHES, PARTICLES, SNAPSHOT, encoding_attributes
+from workflow.streams.openpmd.schema import BASE, MESHES, PARTICLES, SNAPSHOT, encoding_attributes
 from workflow.streams.openpmd.step import Span
 
 ROOT = {

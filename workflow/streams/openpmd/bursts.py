@@ -16,13 +16,13 @@ import numpy as np
 
 from workflow.data.types import Array
 from workflow.streams.openpmd.labels import LABEL
-from workflow.streams.openpmd.schema import SNAPSHOT, Attribute, GlobalArray, Layout, base_path
+from workflow.streams.openpmd.schema import BASE, SNAPSHOT, Attribute, GlobalArray, Layout
 
-GATHER_S = 0.1  # an output that follows the last step sooner waits until then for others
+GATHER_S = 0.3  # an output that follows the last step sooner waits until then for others
+PAUSE_S = 0.05  # without a further output, after which a burst is sent earlier
 MOST_OUTPUTS = 32
 MOST_BYTES = 2**22
 
-BASE = base_path("variable_based", 0)
 TIME = BASE + "time"
 FOLLOWING = "/following"  # prefix of a variable's later values, of shape (outputs, *shape)
 STAMPS = FOLLOWING + "/stamps"  # JSON text: the number, time and label of each later output
@@ -49,6 +49,13 @@ class Follower(NamedTuple):
         arrays = {name: variable.blocks[0][1] for name, variable in layout.variables.items()}
         label = layout.attributes.get(BASE + LABEL)
         return cls(layout.iteration, float(layout.attributes[TIME]), label, arrays)
+
+    @property
+    def nbytes(self) -> int:
+        return sum(array.nbytes for array in self.arrays.values())
+
+    def copy(self) -> Follower:
+        return self._replace(arrays={name: array.copy() for name, array in self.arrays.items()})
 
     def after(self, earlier: Layout) -> Layout:
         """Return the layout of this output. The variables of the earlier one are not used."""
@@ -94,8 +101,8 @@ def split(burst: Layout) -> list[Layout]:
 def next_length(length: int, *, outputs: int, period_s: float, output_bytes: int) -> int:
     """Return how many outputs the next burst may have, after a step of so many `outputs`.
 
-    It has room for twice those that the stream carries in `GATHER_S`. So a slow run, which loses
-    the queued steps if it stops, gets single outputs. `length` is the last result.
+    It has room for twice those that the stream carries in `GATHER_S`. So a slow run gets single
+    outputs, and soon empties the queue of a simulation that has died. `length` is the last result.
     """
     at_this_rate = int(2 * GATHER_S * outputs / period_s)
     return max(1, min(at_this_rate, 2 * length, MOST_OUTPUTS, MOST_BYTES // max(1, output_bytes)))

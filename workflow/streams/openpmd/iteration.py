@@ -28,6 +28,7 @@ from workflow.streams.openpmd.merged_reads import GROUP, fetch_merged, in_planes
 from workflow.streams.openpmd.meshes import Lattice, Meshes, check_positions
 from workflow.streams.openpmd.positions import ParticleLocator, with_ranges
 from workflow.streams.openpmd.schema import (
+    BASE,
     JSON_SUFFIX,
     OFF_GRID,
     PATCHES,
@@ -35,7 +36,6 @@ from workflow.streams.openpmd.schema import (
     SNAPSHOT,
     GlobalArray,
     Layout,
-    base_path,
     encoding_attributes,
     record_of,
 )
@@ -44,7 +44,6 @@ from workflow.streams.openpmd.step import Span, StreamStep, StreamWarnings, read
 
 BOOLEAN = "__is_boolean__"  # prefix with which openPMD-api marks boolean attributes
 BOOKKEEPING = ("__openPMD_", "__billow_")  # attributes that every writer regenerates
-BASE = base_path("variable_based", 0)
 
 
 @dataclass(frozen=True, kw_only=True)

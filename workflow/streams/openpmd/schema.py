@@ -135,6 +135,9 @@ def base_path(encoding: Encoding, iteration: int) -> str:
     return "/data/" if encoding == "variable_based" else f"/data/{iteration}/"
 
 
+BASE = base_path("variable_based", 0)
+
+
 def record_of(component: str, meshes: frozenset[str] | set[str]) -> str:
     """Return the record of a component path: "e/momentum/x" -> "e/momentum"."""
     parts = component.split("/")

@@ -18,7 +18,8 @@ from workflow.streams.layouts.sequence import OutputSequence
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
 from workflow.streams.layouts.store import FileStore, warn_once
-from workflow.streams.openpmd.iteration import BASE, Iteration
+from workflow.streams.openpmd.iteration import Iteration
+from workflow.streams.openpmd.schema import BASE
 from workflow.streams.readers.step_reader import NextStep, StepReader
 
 MAX_NAMED = 8  # files in a warning

@@ -90,7 +90,8 @@ class ProxyReader:
         self._held: ProxyArrival | None = None
         self._bursts = Unpacker(name)
         self._stats: Mapping[str, float] = {}
-        self._status_file = ReaderStatusFile.of(contact_name(path), name)
+        after = contact.after if contact else None
+        self._status_file = ReaderStatusFile.of(contact_name(path), name, after)
         setup = ReaderSetup(
             path=path,
             contact=contact,

@@ -49,6 +49,7 @@ class Contact:
     text: str = ""
     mark: tuple[int, ...] = ()  # inode and mtime [ns] of the contact file
     late: bool = False  # the stream has started, so readers are admitted at its next step
+    after: int | None = None  # the last iteration that the run has got; see `ReaderStatusFile`
 
     def age_s(self) -> float | None:
         """Return the age of the contact file in seconds, or None if there is no file."""

@@ -115,6 +115,10 @@ class WriterStatusFile:
         """Return the process id of the last writer, or None."""
         return self._stored().get("pid")
 
+    def has_process(self) -> bool:
+        """Return whether the last writer's process still runs on this machine."""
+        return _writer_state({**self._stored(), "state": "open"}) is WriterState.ALIVE
+
     def life(self) -> WriterState:
         """Return the recorded state, checked against the local process table."""
         facts = self._facts()
@@ -216,19 +220,24 @@ class ReaderPhase(enum.Enum):
 
 @dataclass(frozen=True, kw_only=True)
 class ReaderStatusFile:
-    """A reader's status file, written by the reader or its helper. Write errors are ignored."""
+    """A reader's status file, written by the reader or its helper. Write errors are ignored.
+
+    With `after`, it asks a `billow.Writer` to send the outputs that follow this iteration again.
+    """
 
     file: Path
     pid: int
     born: str | None
+    after: int | None
 
     @classmethod
-    def of(cls, stream: str, name: str) -> ReaderStatusFile:
+    def of(cls, stream: str, name: str, after: int | None = None) -> ReaderStatusFile:
         """Return this process's file for a stream's base name. Use one `name` per reader."""
         pid = os.getpid()
         whose = f"{name}.{machine_id()}.{pid}"
         safe = "".join(c if c.isalnum() or c in "-_." else "_" for c in whose)
-        return cls(file=Path(stream + FOLDER) / safe.lstrip("."), pid=pid, born=start_time(pid))
+        file = Path(stream + FOLDER) / safe.lstrip(".")
+        return cls(file=file, pid=pid, born=start_time(pid), after=after)
 
     def write(self, phase: ReaderPhase) -> None:
         ports = self._connections() if phase is ReaderPhase.INSIDE else []
@@ -236,7 +245,7 @@ class ReaderStatusFile:
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
             with replacing(self.file) as new:
-                new.write_text(json.dumps({**facts, "host": machine_id()}))
+                new.write_text(json.dumps({**facts, "host": machine_id(), "after": self.after}))
         except OSError:
             return  # unwritable folder: behave like another program's reader
 
@@ -260,6 +269,7 @@ class _ListedReader(NamedTuple):
     phase: ReaderPhase
     watch: ProcessWatch | ConnectionWatch
     ports: set[tuple[int, int]]  # the writer's and its own
+    after: int | None
 
 
 @dataclass
@@ -294,6 +304,11 @@ class ReaderRegistry:
     def is_settled(self) -> bool:
         """Return whether a reader is known to be connected, and none is waiting to be admitted."""
         return self._any(ReaderPhase.INSIDE) and not self.coming()
+
+    def requests(self) -> dict[frozenset[tuple[int, int]], int | None]:
+        """Return the `after` of each connected reader, by the ports of its connections."""
+        inside = (reader for reader in self._scan() if reader.phase is ReaderPhase.INSIDE)
+        return {frozenset(reader.ports): reader.after for reader in inside if reader.watch.lives()}
 
     def count_unlisted_connections(self, contact: str) -> int:
         """Return how many connections to a contact on this host belong to no admitted reader."""
@@ -339,7 +354,7 @@ def _read_status_files(folder: Path) -> Iterator[_ListedReader]:
             phase, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
             ports = {(ours, theirs) for ours, theirs in facts.get("ports", ())}
             watch = ProcessWatch(pid, born) if host == machine_id() else ConnectionWatch(ports)
-            yield _ListedReader(ReaderPhase(phase), watch, ports)
+            yield _ListedReader(ReaderPhase(phase), watch, ports, facts.get("after"))
         except OSError, ValueError, KeyError, TypeError:
             continue  # it is being removed
 

@@ -2,6 +2,7 @@
 
 The simulation hands over each output at once. The helper sleeps while they accumulate, until
 `bursts.GATHER_S` after its last step. A signal wakes it earlier if the simulation has to wait.
+If the simulation dies, the helper lives on until the readers have its outputs, or for `LINGER_S`.
 """
 
 from __future__ import annotations
@@ -12,13 +13,17 @@ import signal
 import time
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
+from workflow.errors import StreamError
 from workflow.streams.openpmd import bursts
 from workflow.streams.openpmd.bursts import Follower
 from workflow.streams.openpmd.schema import AttributeSet, Layout
+from workflow.streams.sst.contact import writer_note_path
 from workflow.streams.writers.proxy import ProxyWriter, WriterReport, WriterService, WriterSetup
 from workflow.system.process.channel import SharedMemoryChannel
 from workflow.system.process.helper import HelperProcess
+from workflow.system.process.parent_death import LINGER_S, linger_after_parent
 from workflow.system.process.service import Call
 
 HURRY = signal.SIGURG  # a hidden helper has it blocked, and any other process ignores it
@@ -27,38 +32,45 @@ HURRY = signal.SIGURG  # a hidden helper has it blocked, and any other process i
 class GatheringService(WriterService):
     """The `GatedWriter` in the helper process."""
 
-    def open(self, setup: WriterSetup) -> WriterReport:
-        from workflow.streams.writers.gated import GatedWriter  # only the helper loads ADIOS2
-
-        self._writer = self._gated = GatedWriter(setup.path, parameters=setup.parameters)
+    def __init__(self) -> None:
         self._gathered: list[Follower] = []
         self._length = 1  # of the next burst, at most
         self._published_at = -math.inf
+        self._is_open = False
+
+    def open(self, setup: WriterSetup) -> WriterReport:
+        from workflow.streams.writers.gated import GatedWriter  # only the helper loads ADIOS2
+
+        _await_predecessor(setup.path)
+        self._writer = self._gated = GatedWriter(setup.path, parameters=setup.parameters)
+        self._is_open = True
+        linger_after_parent()
         return self._report()
 
     def serve(self, channel: SharedMemoryChannel) -> None:
         reply = self.execute(self._gather(channel))
         signal.sigtimedwait([HURRY], 0.0)  # a simulation that still waits sends another
-        channel.send(reply)
+        with suppress(ConnectionError):  # one that has died may have made further calls
+            channel.send(reply)
 
     def _gather(self, channel: SharedMemoryChannel) -> Call:
         """Return the next call. That for a follower also gets the others that arrive in time."""
         call: Call = channel.receive()
-        if call.method == "put_followers" and self._length > 1:
-            left_s = self._published_at + bursts.GATHER_S - time.monotonic()
-            signal.sigtimedwait([HURRY], max(0.0, left_s))
-            while channel.wait(0.0):
-                call.arguments[0].extend(channel.receive().arguments[0])
+        is_growing = call.method == "put_followers" and self._length > 1
+        while is_growing:
+            left_s = max(0.0, self._published_at + bursts.GATHER_S - time.monotonic())
+            is_hurried = signal.sigtimedwait([HURRY], min(left_s, bursts.PAUSE_S)) is not None
+            arrived = _arrived_followers(channel)
+            call.arguments[0].extend(arrived)
+            is_growing = bool(arrived) and left_s > bursts.PAUSE_S and not is_hurried
         return call
 
     def put_layout(self, layout: Layout, discarded: int) -> WriterReport:
         """Publish an output of a new form, after some that were discarded."""
         self._publish_gathered()
-        self._writer.skip(discarded)
-        self._writer.put_layout(layout)
+        self._gated.put_gap(discarded)
+        self._gated.put_first(layout)
         self._length = 1
-        # Attributes outlast their step, and any array would keep the call's memory in use.
-        self._form = replace(layout, variables={}, attributes={}, varying={})
         return self._report()
 
     def put_followers(self, followers: list[Follower], discarded: int) -> WriterReport:
@@ -68,7 +80,7 @@ class GatheringService(WriterService):
         sends that once the run is back, or no longer awaited.
         """
         self._publish_gathered()
-        self._writer.skip(discarded)
+        self._gated.put_gap(discarded)
         self._gathered = followers
         if len(followers) == 1 or self._gated.has_reader():
             self._publish_gathered()
@@ -78,27 +90,53 @@ class GatheringService(WriterService):
         followers, self._gathered = self._gathered, []
         if not followers:
             return
-        first = followers[0].after(self._form)
-        self._gated.put_burst(first, followers[1:])
+        self._gated.put_followers(followers)
         before, self._published_at = self._published_at, time.monotonic()
         self._length = bursts.next_length(
             self._length,
             outputs=len(followers),
             period_s=self._published_at - before,
-            output_bytes=first.nbytes,
+            output_bytes=followers[0].nbytes,
         )
 
-    def close(self) -> WriterReport:
+    def _publish_rest(self) -> None:
+        self._is_open = False
+        self._gated.resend()
         self._publish_gathered()
+
+    def close(self) -> WriterReport:
+        self._publish_rest()
         return super().close()
 
     def break_off(self) -> WriterReport:
-        self._publish_gathered()
+        self._publish_rest()
         return super().break_off()
+
+    def disconnect(self) -> None:
+        """Let the readers take what a simulation has written before it died."""
+        if self._is_open:
+            with suppress(StreamError):
+                self.break_off()
 
     def _report(self) -> WriterReport:
         report = super()._report()
         return replace(report, stats={**report.stats, "burst_length": self._length})
+
+
+def _arrived_followers(channel: SharedMemoryChannel) -> list[Follower]:
+    followers = []
+    with suppress(EOFError):  # the next `receive` raises it again
+        while channel.wait(0.0):
+            followers += channel.receive().arguments[0]
+    return followers
+
+
+def _await_predecessor(path: Path | str) -> None:
+    """Let the helper of a dead simulation finish, as that removes the stream's contact file."""
+    status = writer_note_path(path)
+    until = time.monotonic() + LINGER_S
+    while status.has_process() and time.monotonic() < until:
+        time.sleep(bursts.PAUSE_S)
 
 
 class GatheringWriter(ProxyWriter):
@@ -139,6 +177,18 @@ class GatheringWriter(ProxyWriter):
     def start_ending(self, *, is_complete: bool) -> None:
         """Begin `close` or `break_off`. Call `abandon` once the helper is idle."""
         self._call(WriterService.close if is_complete else WriterService.break_off)
+
+    def leave(self) -> None:
+        """Return at once, and let the helper end the stream as it does if this process dies."""
+        self._closed = True
+        self._helper.leave()
+
+    def abandon(self) -> None:
+        if not self._closed:
+            super().abandon()
+
+    def _give_up_channel(self) -> None:
+        self.leave()
 
     @property
     def _burst_length(self) -> float:

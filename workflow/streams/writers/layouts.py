@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 
 from workflow.streams.array_frames import FrameBuilder, flatten
-from workflow.streams.openpmd.bursts import BASE, Follower
+from workflow.streams.openpmd.bursts import Follower
 from workflow.streams.openpmd.labels import LABEL, encode_label
 from workflow.streams.openpmd.layout import build_layout, in_steps, without_patches
-from workflow.streams.openpmd.schema import MESHES, Layout
+from workflow.streams.openpmd.schema import BASE, MESHES, Layout
 
 
 class _Described(NamedTuple):

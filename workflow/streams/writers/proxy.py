@@ -246,7 +246,7 @@ class ProxyWriter:
             raise StreamBroken(f"{self._path}: no shared memory for its output: {e}") from e
 
     def _start_call(self, call: SharedMemoryBuffer) -> None:
-        with self._killing_if_interrupted():
+        with self._whole_message():
             self._helper.deliver(call)
             self._unanswered += 1
         if not self._pipelined:
@@ -263,7 +263,7 @@ class ProxyWriter:
             self._take_reply()
 
     def _take_reply(self) -> None:
-        with self._killing_if_interrupted():
+        with self._whole_message():
             owed, self._unanswered = self._unanswered, 0  # none, if this raises
             try:
                 report: WriterReport = self._helper.result()
@@ -275,15 +275,18 @@ class ProxyWriter:
         self._missed += report.missed
 
     @contextmanager
-    def _killing_if_interrupted(self) -> Iterator[None]:
+    def _whole_message(self) -> Iterator[None]:
         """If a signal handler raises in mid-message, a later call could get the rest of it."""
         try:
             yield
         except BillowError:
             raise
         except BaseException:
-            self.kill()
+            self._give_up_channel()
             raise
+
+    def _give_up_channel(self) -> None:
+        self.kill()
 
     def _exit_error(self) -> StreamBroken:
         return StreamBroken(

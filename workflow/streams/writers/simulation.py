@@ -143,8 +143,10 @@ class SimulationWriter:
             self.abandon()
 
     def abandon(self) -> None:
-        """End the stream at once."""
+        """Return at once. The helper ends the stream, as it does if the simulation is killed."""
         self._has_had_reader = False  # a later `close` has nobody to tell
+        if self._helper is not None and self._helper.is_open:
+            self._helper.leave()
         self._drop_helper()
         self._stops.close()
 
@@ -159,7 +161,8 @@ class SimulationWriter:
             if is_worth_ending and self._await_helper(helper, for_run=False):
                 helper.start_ending(is_complete=is_complete)
                 self._called_at = time.monotonic()
-                self._await_reply(helper)
+                if self._await_reply(helper):
+                    helper.abandon()
         return self._helper is not None
 
     # ------------------------------------------------------------ the helper

@@ -257,8 +257,8 @@ class SharedMemoryChannel:
         """Wait for the next object. Raise EOFError if the peer has disconnected."""
         try:
             message, files, _, _ = socket.recv_fds(self._line, MESSAGE_BYTES, 1)
-        except ConnectionError as e:
-            raise EOFError from e
+        except ConnectionResetError:  # it has left a message unread, but its own are still there
+            return self.receive()
         if not message:
             raise EOFError
         if not files:  # the kernel drops a descriptor that it cannot install

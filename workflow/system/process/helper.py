@@ -209,8 +209,12 @@ class HelperProcess[S: Service]:
             while not self.has_exited():
                 time.sleep(0.001)
 
-    def close(self) -> None:
-        """End the process and free the shared memory. Received arrays remain valid. Idempotent."""
+    def leave(self) -> None:
+        """Free the shared memory, and let the process end as if its owner had died."""
         self._channel.close()
         self._lifeline.cut()
+
+    def close(self) -> None:
+        """End the process and free the shared memory. Received arrays remain valid. Idempotent."""
+        self.leave()
         self.kill()

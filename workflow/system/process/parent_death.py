@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import os
 import select
@@ -11,6 +12,7 @@ import weakref
 from workflow.system.processes import reserve_standard_descriptors
 
 LIFELINE = "BILLOW_LIFELINE"  # environment variable: the descriptor of the child's end
+LINGER_S = 5  # see `linger_after_parent`
 
 
 class Lifeline:
@@ -29,6 +31,7 @@ class Lifeline:
 
 
 _lifelines: weakref.WeakSet[Lifeline] = weakref.WeakSet()
+_own_ends: list[int] = []  # of the lifeline to this process
 
 
 def _close_inherited_ends() -> None:
@@ -48,6 +51,24 @@ def exit_with_parent() -> None:
     """
     if descriptor := os.environ.pop(LIFELINE, None):
         exit_with_pipe(int(descriptor))
+        _own_ends.append(int(descriptor))
+
+
+def linger_after_parent() -> None:
+    """Delay the effect of `exit_with_parent` by `LINGER_S`, and leave the parent's process group.
+
+    A Python handler would not run while a library hangs with the interpreter lock. So the pipe
+    sends the signal whose number is `LINGER_S`, and its handler is the C function `alarm`.
+    """
+    os.setpgid(0, 0)
+    for number in (LINGER_S, signal.SIGALRM):
+        signal.signal(number, signal.SIG_IGN)  # discards one that is pending
+    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+    libc = ctypes.CDLL(None)
+    libc.signal(LINGER_S, libc.alarm)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, (LINGER_S, signal.SIGALRM))
+    for pipe in _own_ends:
+        fcntl.fcntl(pipe, fcntl.F_SETSIG, LINGER_S)
 
 
 def exit_with_pipe(pipe: int) -> None:
