@@ -157,7 +157,11 @@ LOSSES = {
     "once": ("step == 2 and kill_helper()", "wait", "ended"),
     "twice": ("step in (1, 3) and kill_helper()", "wait", "ended"),
     "after the last output": (f"step == {OUTPUTS - 1} and kill_helper()", "wait", "ended"),
-    "with the solver": (f"step == {OUTPUTS - 1} and os.kill(os.getpid(), 9)", "stop", "failed"),
+    "with the solver": (
+        f"step == {OUTPUTS - 1} and (kill_helper(), os.kill(os.getpid(), 9))",
+        "stop",
+        "failed",
+    ),
 }
 
 

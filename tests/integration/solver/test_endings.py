@@ -21,6 +21,7 @@ from tests.support.solvers import OUTPUTS, paced_example, start_in, start_writer
 from workflow import streams
 from workflow.state.journal import run_file
 from workflow.state.liveness import read_summary
+from workflow.streams.openpmd import bursts
 from workflow.streams.sst.contact import read_contact
 from workflow.streams.sst.gate import Gate
 from workflow.system.processes import python_environment
@@ -293,10 +294,13 @@ def has_read(folder):
 def test_a_stop_signal_lets_the_solver_write_its_restart_file(moment, tmp_path):
     for name in ("handles-signals", "hold-20"):
         (tmp_path / name).touch()
+    later_holds = [tmp_path / f"hold-{output}" for output in range(21, 39)]
     with start_writer(tmp_path) as solver, start_training(tmp_path) as run:
         wait_until(lambda: (tmp_path / "at-20").exists() and has_read(tmp_path), run)
         if moment == "under a frozen run":
             os.killpg(run.pid, signal.SIGSTOP)
+            for hold in later_holds:
+                hold.touch()
         else:
             end(run, "SIGTERM", tmp_path)
         if moment == "while it computes":
@@ -305,7 +309,9 @@ def test_a_stop_signal_lets_the_solver_write_its_restart_file(moment, tmp_path):
         if moment == "while it waits":
             wait_until(lambda: "stopped by SIGTERM" in solver.output(), solver)
         if moment == "under a frozen run":
-            time.sleep(2)  # until its queue is full
+            for hold in later_holds:  # fills its queue; one burst would take all outputs
+                time.sleep(3 * bursts.PAUSE_S)
+                hold.unlink()
         if moment != "while it computes":
             solver.terminate()
         assert solver.wait(60) == 0, solver.output()
