@@ -84,6 +84,8 @@ class Channels(_FieldStage):
     records: tuple[str, ...]
     name: str = TARGET
 
+    draws = False
+
     def __post_init__(self) -> None:
         _check_records(self, self.records)
 
@@ -98,11 +100,6 @@ class Channels(_FieldStage):
 
     def channel_names(self, frame: Frame) -> list[str]:
         return meshes.channel_names(frame, self.records)
-
-    @property
-    def draws(self) -> bool:
-        """Whether it may use its random generator, as a subclass may."""
-        return type(self) is not Channels
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         found = _inspected(self, frame, self.records)
@@ -146,6 +143,8 @@ class NextStep(_FieldStage):
     validation_unroll: int | None = None
     interval_s: float | None = None
     tolerance: float | None = TIME_TOLERANCE
+
+    draws = False
 
     def __post_init__(self) -> None:
         _check_records(self, self.records)
@@ -255,11 +254,6 @@ class NextStep(_FieldStage):
         if len(_present(frame, self.records)) == len(self.records):
             arrays[NOW] = _stack(frame, self.records)
         return arrays
-
-    @property
-    def draws(self) -> bool:
-        """Whether it may use its random generator, as a subclass may."""
-        return type(self) is not NextStep
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame | Dropped:
         arrays = dict(frame.arrays)

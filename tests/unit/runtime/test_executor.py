@@ -98,6 +98,12 @@ def test_what_is_gathered_has_its_payloads_beside_it(host):
         host.result(host.gather(node, "fail", most=3, payloads=2, wait_s=0.0))
 
 
+def test_fetched_payloads_come_with_the_result(host):
+    call = host.gather(start(host), "split", most=1, payloads=2, wait_s=0.0, fetched=True)
+    assert host.result(call) == ["receipt"]
+    assert call.payloads == (([1, 2], [3]),)
+
+
 def test_list_arguments_survive_the_journey():
     arguments = (1, RefList([2, 3]), ConcatRefs([[4], [], [5, 6]]), RefList([]), "x")
     assert unflatten(*flatten(arguments)) == [1, [2, 3], [4, 5, 6], [], "x"]

@@ -340,3 +340,9 @@ def has_fields(stage: Transform) -> bool:
 def augments(stage: Transform) -> bool | None:
     """Return whether a stage only augments the data, or None if it does not declare that."""
     return bool(stage.augments) if supports(stage, DeclaresAugmentation) else None
+
+
+def may_draw(stage: Transform) -> bool:
+    """Return whether a stage needs a generator. A subclass or a wrapper of one without may do."""
+    is_declared = "draws" in vars(type(stage))
+    return not (is_declared and supports(stage, DeclaresDraws)) or bool(stage.draws)

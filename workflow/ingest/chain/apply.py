@@ -28,7 +28,6 @@ from workflow.data.abilities import ragged
 from workflow.data.abilities import transform_abilities as abilities
 from workflow.data.abilities.context_arrays import TIME_STEP, context_of, without_context
 from workflow.data.abilities.transform_abilities import (
-    DeclaresDraws,
     InspectsFrames,
     NormalisesByChannel,
     ReadsOnlyNeeds,
@@ -254,7 +253,7 @@ def _apply_stages(
     """Apply consecutive stages, which share one generator, and check the outputs of each."""
     if not stages:
         return frame
-    may_draw = any(not supports(stage, DeclaresDraws) or stage.draws for stage in stages)
+    may_draw = any(map(abilities.may_draw, stages))
     rng = frame_rng(seed, frame.key, before=purpose) if may_draw else None  # seeding is slow
     for stage in stages:
         result = _guarded(stage, frame, stage.apply, rng)
