@@ -139,6 +139,7 @@ def test_a_model_from_before_axes_were_reversed_keeps_its_order(tmp_path, capsys
     with monkeypatch.context() as earlier:
         options = {"mode": "json", "exclude_defaults": True, "exclude": {"ascending"}}
         earlier.setattr(SourceLayout, "to_stored", lambda self: self.model_dump(**options))
+        earlier.setattr("workflow.state.checkpoint.FORMAT", 13)
         billow.run(config, *settings, "limits.max_steps=2", out=folder, inline=True)
     saved = yaml.safe_load((folder / "config.yaml").read_text())
     del saved["source"]["layout"]["ascending"]
