@@ -31,7 +31,7 @@ def with_openpmd(path, names, cells=4):
         for name, values in fields.items():
             mesh = iteration.meshes[name]
             mesh.axis_labels, mesh.grid_global_offset = ["y", "x"], [0.0, 0.0]
-            mesh.grid_spacing = [1 / len(values)] * 2
+            mesh.grid_spacing = [cells / len(values)] * 2  # a larger grid has the same cells
             mesh.reset_dataset(openpmd_api.Dataset(values.dtype, values.shape))
             mesh.store_chunk(values)
         iteration.close()

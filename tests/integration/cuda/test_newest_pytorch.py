@@ -32,7 +32,8 @@ pytestmark = [
 def packages(tmp_path_factory):
     folder = tmp_path_factory.mktemp("newest") / "packages"
     install = [UV, "pip", "install", "--no-deps", "--no-cache", "--python", sys.executable]
-    subprocess.run([*install, "--target", folder, "torch>=2.16", *cuda.HEADERS], check=True)
+    wheels = "torch>=2.16", "nvidia-nccl-cu13", *cuda.HEADERS  # it would load our older NCCL
+    subprocess.run([*install, "--target", folder, *wheels], check=True)
     yield folder
     shutil.rmtree(folder)  # 1 GB
 
