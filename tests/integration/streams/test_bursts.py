@@ -157,10 +157,10 @@ def test_the_last_outputs_before_a_pause_arrive_during_it():
 
 
 def test_a_slow_reader_gets_single_outputs():
-    with start_solver(12), connect() as reader:
+    with start_solver(20), connect() as reader:
         counters = [stats for _, stats in outputs_of(reader, pause_s=1.5 * bursts.GATHER_S)]
-    assert len(counters) == 12
-    assert not any(stats.get("following") for stats in counters[-2:])
+    assert len(counters) == 20
+    assert not any(stats.get("following") for stats in counters[-5:])
 
 
 def test_another_program_gets_one_output_per_step():
