@@ -688,6 +688,11 @@ class BaseRun(ABC):
 
     # ------------------------------------------------------------ the end
 
+    def _stop_reading(self) -> None:
+        self._leave_stream(self.executor)
+        if self._stopping_signal() and resume.is_external_live_stream(self.plan):
+            self.feed.insert_all(self.ingest.ready)  # a resume could not read them again
+
     def _leave_stream(self, executor: Executor | None) -> None:
         """Disconnect all readers, which unblocks a writer that is waiting for them."""
         self.departure.announce_end(

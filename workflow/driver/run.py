@@ -247,11 +247,6 @@ class Run(BaseRun):
         elif self.losses:
             self._name_remedy()
 
-    def _stop_reading(self) -> None:
-        self._leave_stream(self.executor)
-        if self.stop_asked and resume.is_external_live_stream(self.plan):
-            self.feed.insert_all(self.ingest.ready)  # a resume could not read them again
-
     def _name_remedy(self) -> None:
         steps = self.training.steps
         self.validator.remedy = remedy.likely_remedy(self.plan, self.validator, steps, self.losses)

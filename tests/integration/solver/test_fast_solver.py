@@ -1,6 +1,8 @@
 """A run on a solver whose small outputs travel in bursts."""
 
 import json
+import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -38,7 +40,7 @@ def start_solver(path):
 
 
 def has_written(outputs):
-    return StepRange("state.sst").outputs_given(contact_text(Path("state.sst"))) > outputs
+    return StepRange("state.sst").outputs_given(contact_text(Path("state.sst"))) >= outputs
 
 
 @pytest.mark.parametrize(("inline", "readers"), [(True, 1), (False, 1), (False, 2)])
@@ -63,14 +65,15 @@ def test_a_killed_reader_loses_no_burst():
     assert run.summary["frames_lost"] == 0
 
 
+@pytest.mark.parametrize("written", [OUTPUTS // 3, OUTPUTS], ids=["writing", "closing"])
 @pytest.mark.parametrize(("inline", "readers"), [(True, 1), (False, 1), (False, 2)])
-def test_a_stop_and_a_resume_lose_no_burst(inline, readers):
+def test_a_stop_and_a_resume_lose_no_burst(inline, readers, written):
     settings = ("replay.batches_per_sample=1", f"transforms.count={readers}")
     Path("config.json").write_text(json.dumps(CONFIG))
     command = [sys.executable, "-m", "billow", "run", "config.json", *settings, "--out", "live"]
     with start_solver("state.sst") as solver:
         with subprocess.Popen(command + ["--inline"] * inline, env=python_environment()) as run:
-            kit.wait_for(lambda: has_written(OUTPUTS // 3), "a third of the outputs")
+            kit.wait_for(lambda: has_written(written), "the outputs")
             run.terminate()
         assert run.returncode == 130
         resumed = billow.resume("live", inline=inline).summary
@@ -78,3 +81,20 @@ def test_a_stop_and_a_resume_lose_no_burst(inline, readers):
     assert resumed["ledger_closed"]
     assert resumed["frames_produced"] == OUTPUTS
     assert resumed["frames_lost"] <= readers - 1  # an output of which only one reader had a part
+
+
+def test_a_dataset_that_a_signal_stops_loses_no_burst():
+    with start_solver("state.sst") as solver:
+        before = signal.signal(signal.SIGUSR1, lambda *_: None)
+        try:
+            with billow.dataset(CONFIG, out="first") as data:
+                next(batch for batch in data if has_written(OUTPUTS // 2))
+                os.kill(os.getpid(), signal.SIGUSR1)
+        finally:
+            signal.signal(signal.SIGUSR1, before)
+        with billow.dataset(CONFIG, out="second") as resumed:
+            resumed.load_state_dict(data.state_dict())
+            assert sum(1 for _ in resumed) > 0
+    assert solver.returncode == 0
+    assert resumed.summary["frames_produced"] == OUTPUTS
+    assert resumed.summary["frames_lost"] == 0

@@ -124,7 +124,7 @@ with billow.Writer(sys.argv[1], spacing=(0.5, 2), units={"E": "V/m", "u": 3.0}) 
 
 
 @pytest.mark.medium
-@pytest.mark.parametrize("module", ["writers.gated", "readers.adios"])
+@pytest.mark.parametrize("module", ["writers.bursting", "readers.adios"])
 def test_the_helpers_of_a_stream_load_no_needless_library(module):
     script = f"import sys, workflow.streams.{module}; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", script], text=True).split()

@@ -228,7 +228,7 @@ def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_
         kit.wait_for(lambda: read_contact("u.sst")[0], "the stream")
         expected = {"run": ExpectedRun(why="the run is to be resumed")}
         RunStatusFile("u.sst").write(RunNotice.expecting(expected))
-        for last in (70, 71, 150, None):
+        for last in (70, 71, 150, 340, 360, None):  # at the later ones, it is closing
             contact = replace(read_contact("u.sst")[0], after=max(received, default=None))
             with connect(contact=contact) as reader:
                 for frame, stats in outputs_of(reader):
@@ -237,6 +237,23 @@ def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_
                     if frame.iteration == last:
                         break
     assert received == steps == list(range(400))
+
+
+@pytest.mark.parametrize("ending", ["the note is deleted", "the run has finished"])
+def test_a_closing_solver_keeps_its_bursts_only_while_a_run_is_expected(ending):
+    note = RunStatusFile("u.sst")
+    with start_solver(400) as solver:
+        kit.wait_for(lambda: read_contact("u.sst")[0], "the stream")
+        note.write(RunNotice.expecting({"run": ExpectedRun(why="the run is to be resumed")}))
+        with connect() as reader:
+            assert any(frame.iteration == 360 for frame, _ in outputs_of(reader))
+        with pytest.raises(subprocess.TimeoutExpired):
+            solver.wait(3)
+        if ending == "the note is deleted":
+            note.remove()
+        else:
+            note.write(RunNotice(returns=False, why=ending))
+    assert solver.returncode == 0
 
 
 def test_a_reader_that_joins_another_makes_it_get_no_output_twice():

@@ -190,7 +190,7 @@ class DatasetRun(BaseRun):
             validation_lock=self._validation_lock,
         )
         self._loop()
-        self._leave_stream(self.executor)
+        self._stop_reading()
         until = self.dispatcher.now() + DRAIN_S
         while self.dispatcher.busy() and self.dispatcher.now() < until:
             self.dispatcher.turn(POLL_S)

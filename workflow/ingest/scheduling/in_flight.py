@@ -114,8 +114,8 @@ class InFlight:
         reads_one_file: Whether the source is a single file, which its writer may replace.
         begun: Whether any iteration of the current stream was assigned.
         newest: The number of the last one that was, or -1.
-        records: The records of that iteration.
         last_received: The same number, or else that of the stream before a resume, if any.
+        records: The records of the last assigned iteration.
         iterations: How many were assigned since the run started or resumed.
         earlier: How many were before it resumed.
         usual_slots: The slots for the latest iteration that had usable records; see `packing`.

@@ -14,10 +14,8 @@ from typing import Any
 import numpy as np
 
 from workflow.data.types import DIMENSIONLESS, Array
-from workflow.streams.openpmd.schema import AXES, MESHES, SNAPSHOT, encoding_attributes
+from workflow.streams.openpmd.schema import AXES, BASE, MESHES, SNAPSHOT, encoding_attributes
 from workflow.streams.openpmd.step import DOOR, Span, StreamStep, StreamWarnings
-
-BASE = "/data/"
 
 
 def is_plain(step: StreamStep) -> bool:

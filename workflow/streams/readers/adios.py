@@ -38,7 +38,7 @@ from workflow.streams.adios.engine import (
     error_message,
 )
 from workflow.streams.adios.index import CHANGED, IndexCache
-from workflow.streams.adios.plain import BASE, PlainStep, is_plain
+from workflow.streams.adios.plain import PlainStep, is_plain
 from workflow.streams.files.bp import (
     GrowingFolder,
     has_index,
@@ -49,7 +49,7 @@ from workflow.streams.files.names import is_glob
 from workflow.streams.files.queue import FileQueue
 from workflow.streams.openpmd.contents import Contents
 from workflow.streams.openpmd.iteration import Iteration
-from workflow.streams.openpmd.schema import GROUPS, RANK_TABLE, parse_rank_table
+from workflow.streams.openpmd.schema import BASE, GROUPS, RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import StreamStep, list_iterations
 from workflow.streams.readers.step_reader import NextStep, StepReader
 from workflow.streams.readers.unpacking import Unpacker

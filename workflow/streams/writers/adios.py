@@ -253,6 +253,9 @@ class AdiosWriter(WriterContext):
         The engine admits readers at the end of a step, which they do not receive. That step must
         therefore carry no iteration.
         """
+        self._put_empty_step()
+
+    def _put_empty_step(self) -> None:
         self._begin_step()
         self._end_step({DOOR: NOTHING})
 

@@ -30,7 +30,7 @@ HURRY = signal.SIGURG  # a hidden helper has it blocked, and any other process i
 
 
 class GatheringService(WriterService):
-    """The `GatedWriter` in the helper process."""
+    """The `BurstWriter` in the helper process."""
 
     def __init__(self) -> None:
         self._gathered: list[Follower] = []
@@ -39,10 +39,10 @@ class GatheringService(WriterService):
         self._is_open = False
 
     def open(self, setup: WriterSetup) -> WriterReport:
-        from workflow.streams.writers.gated import GatedWriter  # only the helper loads ADIOS2
+        from workflow.streams.writers.bursting import BurstWriter  # only the helper loads ADIOS2
 
         _await_predecessor(setup.path)
-        self._writer = self._gated = GatedWriter(setup.path, parameters=setup.parameters)
+        self._writer = self._stream = BurstWriter(setup.path, parameters=setup.parameters)
         self._is_open = True
         linger_after_parent()
         return self._report()
@@ -68,8 +68,8 @@ class GatheringService(WriterService):
     def put_layout(self, layout: Layout, discarded: int) -> WriterReport:
         """Publish an output of a new form, after some that were discarded."""
         self._publish_gathered()
-        self._gated.put_gap(discarded)
-        self._gated.put_first(layout)
+        self._stream.put_gap(discarded)
+        self._stream.put_first(layout)
         self._length = 1
         return self._report()
 
@@ -80,9 +80,9 @@ class GatheringService(WriterService):
         sends that once the run is back, or no longer awaited.
         """
         self._publish_gathered()
-        self._gated.put_gap(discarded)
+        self._stream.put_gap(discarded)
         self._gathered = followers
-        if len(followers) == 1 or self._gated.has_reader():
+        if len(followers) == 1 or self._stream.has_reader():
             self._publish_gathered()
         return replace(self._report(), calls=len(followers))
 
@@ -90,7 +90,7 @@ class GatheringService(WriterService):
         followers, self._gathered = self._gathered, []
         if not followers:
             return
-        self._gated.put_followers(followers)
+        self._stream.put_followers(followers)
         before, self._published_at = self._published_at, time.monotonic()
         self._length = bursts.next_length(
             self._length,
@@ -100,15 +100,22 @@ class GatheringService(WriterService):
         )
 
     def _publish_rest(self) -> None:
-        self._is_open = False
-        self._gated.resend()
+        self._stream.resend()
         self._publish_gathered()
 
+    def flush(self) -> WriterReport:
+        """Publish all outputs, and wait until the readers have them or have left."""
+        self._publish_rest()
+        self._stream.flush()
+        return self._report()
+
     def close(self) -> WriterReport:
+        self._is_open = False
         self._publish_rest()
         return super().close()
 
     def break_off(self) -> WriterReport:
+        self._is_open = False
         self._publish_rest()
         return super().break_off()
 
@@ -120,7 +127,9 @@ class GatheringService(WriterService):
 
     def _report(self) -> WriterReport:
         report = super()._report()
-        return replace(report, stats={**report.stats, "burst_length": self._length})
+        in_transit = bool(self._gathered) or self._stream.has_bursts_in_transit()
+        own = {"burst_length": self._length, "bursts_in_transit": float(in_transit)}
+        return replace(report, stats={**report.stats, **own})
 
 
 def _arrived_followers(channel: SharedMemoryChannel) -> list[Follower]:
@@ -174,6 +183,10 @@ class GatheringWriter(ProxyWriter):
         with suppress(ProcessLookupError):
             os.kill(self.pid, HURRY)
 
+    def start_flushing(self) -> None:
+        """Begin `GatheringService.flush`."""
+        self._call(GatheringService.flush)
+
     def start_ending(self, *, is_complete: bool) -> None:
         """Begin `close` or `break_off`. Call `abandon` once the helper is idle."""
         self._call(WriterService.close if is_complete else WriterService.break_off)
@@ -184,10 +197,12 @@ class GatheringWriter(ProxyWriter):
         self._helper.leave()
 
     def abandon(self) -> None:
+        """Kill the helper, unless `leave` has left the end to it."""
         if not self._closed:
             super().abandon()
 
     def _give_up_channel(self) -> None:
+        """Unlike a kill, this lets the readers take the outputs before the broken message."""
         self.leave()
 
     @property

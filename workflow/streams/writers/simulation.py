@@ -157,6 +157,8 @@ class SimulationWriter:
             return False
         self._steps.close()
         with self._surviving_failure():
+            if is_complete and self._awaits_resume:
+                self._deliver_bursts(helper)
             is_worth_ending = is_complete or helper.is_idle() or helper.is_open
             if is_worth_ending and self._await_helper(helper, for_run=False):
                 helper.start_ending(is_complete=is_complete)
@@ -164,6 +166,14 @@ class SimulationWriter:
                 if self._await_reply(helper):
                     helper.abandon()
         return self._helper is not None
+
+    def _deliver_bursts(self, helper: GatheringWriter) -> None:
+        """Wait for a run that lacks a burst, as `put_layout` would have for its single outputs."""
+        while self._await_reply(helper) and helper.stats()["bursts_in_transit"]:
+            if not (self._await_helper(helper, for_run=True) and helper.stats()["has_reader"]):
+                return
+            helper.start_flushing()
+            self._called_at = time.monotonic()
 
     # ------------------------------------------------------------ the helper
 
