@@ -135,3 +135,14 @@ def test_an_attacker_cannot_move_batch_norm_statistics(config, tmp_path, rule, s
     assert abs(first).max() < 1e-4
     assert tracked == 16  # the steps of the run
     assert variance.min() > 0.9**16  # the initial variance of 1 decays no faster than this
+
+
+@pytest.mark.slow
+def test_an_error_in_the_first_batch_ends_the_run_without_awaiting_its_learners(
+    small_yaml, tmp_path
+):
+    (tmp_path / "small.yaml").write_text(small_yaml)
+    unsendable = "transforms.normaliser.use=tests.support.plugins.erring:UnsendableNormaliser"
+    settings = unsendable, "reducer.timeout_s=3600"
+    summary = failed(tmp_path / "small.yaml", tmp_path / "run", *settings, inline=False)
+    assert "cannot be sent" in summary["reason"]

@@ -1,10 +1,12 @@
 """User code that fails during a run, for as long as the file `flag` exists."""
 
 import os
+from dataclasses import dataclass
 
 import torch
 from torch import nn
 
+from transforms.normalise import RunningNormaliser
 from workflow.errors import DataError
 
 
@@ -39,3 +41,15 @@ def transform(frame, flag):
 def batch_norm():
     first, last = nn.Conv1d(1, 8, 3, padding=1), nn.Conv1d(8, 1, 3, padding=1)
     return nn.Sequential(first, nn.BatchNorm1d(8), nn.SiLU(), last)
+
+
+@dataclass(frozen=True)
+class UnsendableNormaliser(RunningNormaliser):
+    """Reaches a replay shard on Ray, which then cannot send its batches."""
+
+    def __reduce_ex__(self, protocol):
+        import ray
+
+        if ray.is_initialized() and ray.get_runtime_context().get_actor_id():
+            raise ValueError("cannot be sent")
+        return super().__reduce_ex__(protocol)

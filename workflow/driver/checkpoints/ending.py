@@ -214,9 +214,7 @@ class _Collector:
         """Return a learner's state and its reference, or None if no learner has a healthy one."""
         learners = self._training.learners
         self.wait(self._training.settled, SETTLE_S)
-        self.wait(
-            lambda: 2 * len(learners.in_step()) >= len(learners.able()), self._driver.patience_s
-        )
+        self.wait(self._none_to_await, self._driver.patience_s)
         for _ in range(ATTEMPTS):
             self.wait(lambda: len(learners.in_step()) == len(learners.able()), LATE_S)
             if self._dispatcher.raised & CHANGES_WEIGHTS:
@@ -224,6 +222,11 @@ class _Collector:
             if (found := self._ask()) and not self._dispatcher.raised & CHANGES_WEIGHTS:
                 return found
         return None
+
+    def _none_to_await(self) -> bool:
+        """A learner whose call has raised an error stays behind, with no call pending."""
+        learners = self._training.learners
+        return 2 * len(learners.in_step()) >= len(learners.able()) or not len(self._dispatcher)
 
     def _ask(self) -> tuple[Mapping[str, Array], Any] | None:
         learners = self._training.learners
