@@ -283,9 +283,12 @@ class BaseRun(ABC):
         return sources.make_source(
             self.plan,
             self.folder,
-            inline=self.inline,
+            inline=self._source_is_inline(),
             first=resume.first_generation(self.plan, self._saved, self.journal.path),
         )
+
+    def _source_is_inline(self) -> bool:
+        return self.inline
 
     def _make_executor(self) -> Executor:
         if self.inline:

@@ -83,18 +83,32 @@ def test_a_stop_and_a_resume_lose_no_burst(inline, readers, written):
     assert resumed["frames_lost"] <= readers - 1  # an output of which only one reader had a part
 
 
-def test_a_dataset_that_a_signal_stops_loses_no_burst():
+@pytest.mark.parametrize("saves_first", [False, True])
+def test_a_dataset_that_a_signal_stops_loses_no_burst(saves_first):
     with start_solver("state.sst") as solver:
         before = signal.signal(signal.SIGUSR1, lambda *_: None)
         try:
             with billow.dataset(CONFIG, out="first") as data:
                 next(batch for batch in data if has_written(OUTPUTS // 2))
                 os.kill(os.getpid(), signal.SIGUSR1)
+                state = data.state_dict() if saves_first else None
         finally:
             signal.signal(signal.SIGUSR1, before)
         with billow.dataset(CONFIG, out="second") as resumed:
-            resumed.load_state_dict(data.state_dict())
+            resumed.load_state_dict(state or data.state_dict())
             assert sum(1 for _ in resumed) > 0
     assert solver.returncode == 0
     assert resumed.summary["frames_produced"] == OUTPUTS
     assert resumed.summary["frames_lost"] == 0
+
+
+def test_a_restored_dataset_reads_all_outputs_of_a_restarted_solver():
+    with start_solver("state.sst") as solver:
+        with billow.dataset(CONFIG, out="first") as data:
+            next(batch for batch in data if has_written(OUTPUTS // 2))
+        solver.kill()
+    with start_solver("state.sst"), billow.dataset(CONFIG, out="second") as resumed:
+        resumed.load_state_dict(data.state_dict())
+        assert sum(1 for _ in resumed) > 0
+    received = [run.summary["ledger"]["received"] for run in (data, resumed)]
+    assert received[1] > OUTPUTS + received[0] // 2  # less what the first had only read ahead

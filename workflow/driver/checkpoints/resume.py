@@ -69,6 +69,7 @@ from workflow.state.checkpoint import (
 from workflow.state.frame_files import LostSource
 from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
+from workflow.state.ledger_entries import LedgerEntries
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.streams.files.queue import last_written_ns
 from workflow.streams.files.series import is_series, resolve_source
@@ -655,6 +656,8 @@ def count_missed_iterations(driver: DriverContext, in_flight: InFlight) -> None:
     dealt = {it.number for it in (*in_flight.ready, *in_flight.pending())}
     # Include iterations that were already dropped.
     first = min(dealt.union(entries.iterations(in_flight.stream).tolist()))
+    if earlier:
+        _forget_repeated(entries, max(earlier, key=stream_generation), first)
     numbers = sorted({n for stream in earlier for n in entries.iterations(stream)[-5:].tolist()})
     if len(numbers) < 2:
         return
@@ -667,6 +670,14 @@ def count_missed_iterations(driver: DriverContext, in_flight: InFlight) -> None:
             driver.ledger.produced(key)
             driver.ledger.end(key, BoxOutcome.LOST, by="run", why=WENT_BY)
     driver.journal.write("stream/gap", value=len(missed), last=last, first=first, why=WENT_BY)
+
+
+def _forget_repeated(entries: LedgerEntries, stream: str, first: int) -> None:
+    """Boxes that a checkpoint lacks are not lost if the simulation continues with them."""
+    if (entries.iterations(stream, received=True) >= first).any():
+        return  # it has gone back to an earlier step, or is another simulation
+    unsaved = entries.select(lambda entry: any(why == FORGOTTEN for *_, why in entry.fates))
+    entries.remove([key for key, _ in unsaved if key.stream == stream and key.iteration >= first])
 
 
 def stream_position(key: Key) -> tuple[int, int]:

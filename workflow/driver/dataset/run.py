@@ -29,7 +29,6 @@ from workflow.driver.dataset.state import (
 from workflow.driver.factory import ActorFactory
 from workflow.driver.monitoring.bottleneck import BottleneckMeter
 from workflow.driver.planning.plan import Plan
-from workflow.driver.source import sources
 from workflow.runtime.dispatcher import DriverContext
 from workflow.state.checkpoint import FOLDER
 from workflow.system.backoff import Backoff
@@ -162,10 +161,9 @@ class DatasetRun(BaseRun):
         """Return whether the loop may be blocked in opening the stream."""
         return self._stop.waiting
 
-    def _make_source(self) -> sources.Source:
+    def _source_is_inline(self) -> bool:
         # Even without Ray, a producer gets its own process, so that it runs during training.
-        inline = self.inline and self.config.source.contact is not None
-        return sources.make_source(self.plan, self.folder, inline=inline)
+        return self.inline and self.config.source.contact is not None
 
     def _build_training(self, driver: DriverContext, actors: ActorFactory) -> None:
         self.training = BatchDelivery(driver, self.feed, self.exchange)

@@ -114,7 +114,7 @@ class InFlight:
         reads_one_file: Whether the source is a single file, which its writer may replace.
         begun: Whether any iteration of the current stream was assigned.
         newest: The number of the last one that was, or -1.
-        last_received: The same number, or else that of the stream before a resume, if any.
+        last_received: The same number, or else the last one in the resumed checkpoint, if any.
         records: The records of the last assigned iteration.
         iterations: How many were assigned since the run started or resumed.
         earlier: How many were before it resumed.
@@ -793,8 +793,9 @@ class InFlight:
         self._held_out.known = Progressions({key.iteration for key in keys})
         self.order.counts_before_join = not keys
         self._resumed = True
-        if streams := {stream for stream, _, _ in keys.counted()}:
-            self.last_received = int(keys.iterations(max(streams, key=stream_generation))[-1])
+        if streams := {stream for stream, entry, _ in keys.counted() if entry.received}:
+            newest = max(streams, key=stream_generation)
+            self.last_received = int(keys.iterations(newest, received=True)[-1])
         if position["stream"] == self.stream:
             self._to_repeat = position["fingerprint"]
             self._highest = position["after"]

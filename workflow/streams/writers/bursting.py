@@ -12,7 +12,8 @@ from workflow.streams.openpmd.schema import Layout
 from workflow.streams.sst.tuning import open_sockets
 from workflow.streams.writers.gated import GatedWriter
 
-KEPT_STEPS = 4  # more than SST's queue holds, with the step that waits for room in it
+QUEUED_STEPS = 4  # more than SST's queue holds, with the step that waits for room in it
+KEPT_STEPS = 2 * QUEUED_STEPS  # also those that a run has read, but not saved
 
 
 class BurstWriter(GatedWriter):
@@ -75,7 +76,7 @@ class BurstWriter(GatedWriter):
         SST does not say which steps were read, so empty steps push them out of its queue.
         """
         if self._has_only_own_readers():
-            for _ in range(KEPT_STEPS):
+            for _ in range(QUEUED_STEPS):
                 self._put_empty_step()
             if self._receivers.isdisjoint(self._readers.requests()):
                 return
