@@ -75,12 +75,13 @@ class BurstWriter(GatedWriter):
 
         SST does not say which steps were read, so empty steps push them out of its queue.
         """
-        if self._has_only_own_readers():
+        have_left = not self.has_reader()
+        if self._receivers and self._has_only_own_readers():  # their status files may be gone
             for _ in range(QUEUED_STEPS):
                 self._put_empty_step()
-            if self._receivers.isdisjoint(self._readers.requests()):
-                return
-        self._kept.clear()
+            have_left = self._receivers.isdisjoint(self._readers.requests())
+        if not have_left:
+            self._kept.clear()
 
     def _put_burst(self, followers: Sequence[bursts.Follower]) -> None:
         """Publish outputs in one step or, if another program reads them, in one each."""
