@@ -44,7 +44,9 @@ def forks(tmp_path_factory):
 def cluster(forks):
     """A head with little room, so that most of a run is on the machine that will die."""
     small = MANY | {"num_cpus": 1, "include_dashboard": False, "_system_config": NOTICED}
-    made = started(lambda: Cluster(initialize_head=True, head_node_args=small))
+    # An exit handler would keep its nodes, and a later fork crashes when it frees them.
+    arguments = {"initialize_head": True, "head_node_args": small, "shutdown_at_exit": False}
+    made = started(lambda: Cluster(**arguments))
     yield made
     made.shutdown()
 
