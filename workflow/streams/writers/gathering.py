@@ -14,6 +14,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from workflow.errors import StreamError
 from workflow.streams.openpmd import bursts
@@ -26,11 +27,16 @@ from workflow.system.process.helper import HelperProcess
 from workflow.system.process.parent_death import LINGER_S, linger_after_parent
 from workflow.system.process.service import Call
 
+if TYPE_CHECKING:
+    from workflow.streams.writers.bursting import BurstWriter
+
 HURRY = signal.SIGURG  # a hidden helper has it blocked, and any other process ignores it
 
 
 class GatheringService(WriterService):
     """The `BurstWriter` in the helper process."""
+
+    _writer: BurstWriter
 
     def __init__(self) -> None:
         self._gathered: list[Follower] = []
@@ -42,7 +48,7 @@ class GatheringService(WriterService):
         from workflow.streams.writers.bursting import BurstWriter  # only the helper loads ADIOS2
 
         _await_predecessor(setup.path)
-        self._writer = self._stream = BurstWriter(setup.path, parameters=setup.parameters)
+        self._writer = BurstWriter(setup.path, parameters=setup.parameters)
         self._is_open = True
         linger_after_parent()
         return self._report()
@@ -68,8 +74,8 @@ class GatheringService(WriterService):
     def put_layout(self, layout: Layout, discarded: int) -> WriterReport:
         """Publish an output of a new form, after some that were discarded."""
         self._publish_gathered()
-        self._stream.put_gap(discarded)
-        self._stream.put_first(layout)
+        self._writer.put_gap(discarded)
+        self._writer.put_first(layout)
         self._length = 1
         return self._report()
 
@@ -80,9 +86,9 @@ class GatheringService(WriterService):
         sends that once the run is back, or no longer awaited.
         """
         self._publish_gathered()
-        self._stream.put_gap(discarded)
+        self._writer.put_gap(discarded)
         self._gathered = followers
-        if len(followers) == 1 or self._stream.has_reader():
+        if len(followers) == 1 or self._writer.has_reader():
             self._publish_gathered()
         return replace(self._report(), calls=len(followers))
 
@@ -90,7 +96,7 @@ class GatheringService(WriterService):
         followers, self._gathered = self._gathered, []
         if not followers:
             return
-        self._stream.put_followers(followers)
+        self._writer.put_followers(followers)
         before, self._published_at = self._published_at, time.monotonic()
         self._length = bursts.next_length(
             self._length,
@@ -100,13 +106,13 @@ class GatheringService(WriterService):
         )
 
     def _publish_rest(self) -> None:
-        self._stream.resend()
+        self._writer.resend()
         self._publish_gathered()
 
     def flush(self) -> WriterReport:
         """Publish all outputs, and wait until the readers have them or have left."""
         self._publish_rest()
-        self._stream.flush()
+        self._writer.flush()
         return self._report()
 
     def close(self) -> WriterReport:
@@ -127,7 +133,7 @@ class GatheringService(WriterService):
 
     def _report(self) -> WriterReport:
         report = super()._report()
-        in_transit = bool(self._gathered) or self._stream.has_bursts_in_transit()
+        in_transit = bool(self._gathered) or self._writer.has_bursts_in_transit()
         own = {"burst_length": self._length, "bursts_in_transit": float(in_transit)}
         return replace(report, stats={**report.stats, **own})
 
