@@ -98,6 +98,13 @@ def start_solver(outputs, pause_s=0.0, ending=""):
     return subprocess.Popen(command, env=python_environment(), start_new_session=True)
 
 
+def expect_resume():
+    """The `Writer` leaves its own note once the stream is open, which could replace this one."""
+    note = RunStatusFile("u.sst")
+    kit.wait_for(note.read, "the note of the Writer")
+    note.write(RunNotice.expecting({"run": ExpectedRun(why="the run is to be resumed")}))
+
+
 @pytest.mark.parametrize("apart", [True, False])
 def test_a_stream_gives_the_frames_of_a_file(apart):
     simulate("u.bp5")
@@ -225,9 +232,7 @@ def test_a_solver_restarts_at_once_beside_a_reader_that_hangs():
 def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_s):
     received, steps = [], []
     with start_solver(400, pause_s):
-        kit.wait_for(lambda: read_contact("u.sst")[0], "the stream")
-        expected = {"run": ExpectedRun(why="the run is to be resumed")}
-        RunStatusFile("u.sst").write(RunNotice.expecting(expected))
+        expect_resume()
         for last in (70, 71, 150, 340, 360, None):  # at the later ones, it is closing
             contact = replace(read_contact("u.sst")[0], after=max(received, default=None))
             with connect(contact=contact) as reader:
@@ -239,12 +244,35 @@ def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_
     assert received == steps == list(range(400))
 
 
+def test_a_reader_that_replaces_another_in_mid_repetition_gets_each_output_once():
+    def after(iteration):
+        return connect(f"after-{iteration}", contact=replace(contact, after=iteration))
+
+    def read_rest():
+        with after(100) as third:
+            received.extend(frame.iteration for frame, _ in outputs_of(third))
+
+    received = []
+    with start_solver(400):
+        expect_resume()
+        contact = read_contact("u.sst")[0]
+        with connect() as first:  # its run saves only the outputs up to 99
+            assert any(frame.iteration == 150 for frame, _ in outputs_of(first))
+            time.sleep(1)  # for the solver to get ahead
+        with after(99) as second:
+            assert next(outputs_of(second))[0].iteration == 100
+            time.sleep(1)  # for the queue to fill
+            reading = in_thread(read_rest)
+            time.sleep(2)  # for the third to reach the gate
+        reading.join()
+    assert received == list(range(101, 400))
+
+
 @pytest.mark.parametrize("ending", ["the note is deleted", "the run has finished"])
 def test_a_closing_solver_keeps_its_bursts_only_while_a_run_is_expected(ending):
     note = RunStatusFile("u.sst")
     with start_solver(400) as solver:
-        kit.wait_for(lambda: read_contact("u.sst")[0], "the stream")
-        note.write(RunNotice.expecting({"run": ExpectedRun(why="the run is to be resumed")}))
+        expect_resume()
         with connect() as reader:
             assert any(frame.iteration == 360 for frame, _ in outputs_of(reader))
         with pytest.raises(subprocess.TimeoutExpired):

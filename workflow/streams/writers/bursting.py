@@ -54,17 +54,25 @@ class BurstWriter(GatedWriter):
 
     def resend(self) -> None:
         """If all readers are new, publish the kept outputs that they ask for."""
+        while missed := self._take_requests():
+            self.skip(-sum(map(len, missed)))
+            for followers in missed:
+                if self._receivers.isdisjoint(self._readers.requests()):
+                    self.skip(len(followers))  # they have left, and any others need earlier ones
+                else:
+                    self._put_burst(followers)
+
+    def _take_requests(self) -> list[list[bursts.Follower]]:
+        """Note who the readers are. If all are new, return the kept outputs that they ask for."""
         requests = self._readers.requests()
         are_new = self._receivers.isdisjoint(requests)
         self._receivers = set(requests)
         received = [after for after in requests.values() if after is not None]
         are_asking = bool(received) and len(received) == len(requests)
         if not (are_new and are_asking and self._has_only_own_readers()):
-            return
-        missed = [[one for one in step if one.iteration > max(received)] for step in self._kept]
-        self.skip(-sum(map(len, missed)))
-        for followers in filter(None, missed):
-            self._put_burst(followers)
+            return []
+        missed = ([one for one in step if one.iteration > max(received)] for step in self._kept)
+        return [followers for followers in missed if followers]
 
     def has_bursts_in_transit(self) -> bool:
         """Return whether the readers may lack a kept step of several outputs."""
