@@ -19,16 +19,8 @@ import billow
 from workflow.commands.cli.app import main
 
 HERE = Path(__file__).parent
-PROMISED = HERE / "a78eb295"  # the release whose manual still holds
+PROMISED = HERE / "4384e939"  # the release whose manual still holds
 API = json.loads((PROMISED / "api.json").read_text())
-# Its signatures also listed these, which its manual did not show. See docs/upgrading.md.
-OLD_SPELLINGS = {
-    "rows": ("billow:Batch", "billow:Gradient", "billow:Optimizer.for_batch_size"),
-    "held_out": ("billow:Config",),
-    "liars": ("learners.collusion:", "learners.reducers:"),
-    "lr_rows": ("learners.optimizers:",),
-    "fair": ("learners.replay:Shard",),
-}
 # That run resumes with other batches, so the last of its three models is only close.
 WITH_OTHER_DRAWS = """
 import runpy, sys
@@ -62,13 +54,11 @@ def stored(request, tmp_path):
 def test_every_name_imports_and_takes_its_arguments():
     missing = []
     for path, arguments in API["names"].items():
-        if path == "billow:Optimizer.for_rows":
-            continue
         found = resolve_name(path)
         if isinstance(found, EnumType):
             continue  # its signature is Python's, and varies with the version
         lost = arguments and set(arguments) - set(inspect.signature(found).parameters)
-        missing += [(path, one) for one in lost if not path.startswith(OLD_SPELLINGS.get(one, ()))]
+        missing += [(path, one) for one in lost]
     assert missing == []
 
 
