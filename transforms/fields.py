@@ -124,14 +124,16 @@ class NextStep(_FieldStage):
         stride: Number of outputs from one frame of a window to the next.
         period: Solver steps between outputs. By default this is inferred, which costs the
             first pair unless it is one step of the solver.
-        given: Fields that are not predicted, such as coefficients or forcing. Their values at the
-            target's time are appended to the input. A static field needs to be written only once.
+        given: Prescribed fields, such as coefficients or a forcing. Their values at the target's
+            time are appended to the input. A static field needs to be written only once.
         unroll: Model steps in a training sample. The network still maps one step.
         validation_unroll: Model steps in a validation sample; by default `unroll`.
         interval_s: Time between outputs, instead of or in addition to `period`.
         tolerance: Relative difference up to which times between outputs are equal. None pairs
             outputs by their iteration numbers, whatever the time between them. 1 pairs all
             consecutive outputs.
+        prescribed_mesh: Whether the motion of a mesh is known in advance. The model then gets the
+            "positions" of its target, and otherwise those of its latest input frame.
     """
 
     records: tuple[str, ...]
@@ -143,6 +145,7 @@ class NextStep(_FieldStage):
     validation_unroll: int | None = None
     interval_s: float | None = None
     tolerance: float | None = TIME_TOLERANCE
+    prescribed_mesh: bool = False
 
     draws = False
 
@@ -177,6 +180,7 @@ class NextStep(_FieldStage):
             stride=self.stride,
             given=self.given,
             step=step,
+            prescribed_mesh=self.prescribed_mesh,
         )
 
     def one_step(self) -> NextStep:
@@ -276,17 +280,20 @@ class NextStep(_FieldStage):
         steps = window[self.history :]
         newest = steps[-1]
         arrays |= _input_and_target(inputs, steps)
+        if inputs and inputs[-1].positions is not None:
+            arrays[POSITIONS] = inputs[-1].positions
         targets = Targets(
             times_s=tuple(output.at.time_s for output in steps),
             parameters=tuple(output.parameters for output in steps),
             first_given=self.history * len(newest.values),
             start_s=inputs[-1].at.time_s if inputs else np.nan,
+            start_parameters=inputs[-1].parameters if inputs else {},
         )
         frame = meshes.with_origin(frame, self.records, [INPUT, TARGET])
         return replace(frame, arrays=arrays, targets=targets, parameters=newest.parameters)
 
     def _require_fixed_mesh(self, frame: Frame) -> None:
-        """All steps of a sample get the positions of its last one."""
+        """All steps of a sample get the same positions."""
         checksum = zlib.crc32(np.ascontiguousarray(frame.arrays[POSITIONS]).data)
         simulation = frame.stream, frame.member and frame.member.index, frame.connectivity
         if self._meshes.setdefault(simulation, checksum) != checksum:
@@ -322,10 +329,11 @@ class Parameters(_FieldStage):
     """Give the simulation's parameters and time to the model, as a vector or constant channels.
 
     Attributes:
-        names: The parameters, in order. They may be numeric arguments of the producer. By default,
-            those of the ensemble and those that the simulation writes, in alphabetical order.
-            After `NextStep`, "interval_s" is the time from the previous frame to each target.
-        time: Append the frame's time [s]. After `NextStep`, values are those of each target.
+        names: The prescribed numbers, in order. They may be numeric arguments of the producer.
+            After `NextStep`, the model gets their values at each target, and "interval_s" is the
+            time since the previous frame. By default, all of the ensemble and all that the
+            simulation writes, in alphabetical order. None of these may change during a step.
+        time: Append the frame's time [s]. After `NextStep`, it is that of each target.
         name: Name of the output vector.
         append_to: Append one constant channel per value to this array, instead of making a vector.
         float64: Do not round appended parameters to the type of that array. This doubles its size.
@@ -352,6 +360,8 @@ class Parameters(_FieldStage):
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
         targets = frame.targets or Targets((frame.time_s,), (frame.parameters,), 0)
+        if self.names is None and self.name != TARGET:
+            _require_constant_parameters(targets)
         if len(targets.times_s) == 1:  # a transform may have changed them since the window
             targets = targets._replace(times_s=(frame.time_s,), parameters=(frame.parameters,))
         known = _with_intervals(targets) if INTERVAL in (self.names or ()) else targets.parameters
@@ -415,6 +425,17 @@ class Parameters(_FieldStage):
         if not values.size:
             raise ConfigError(f"Parameters has no values. Set names, or time: true. {SOURCES}")
         return meshes.narrowed([(values, 1.0)])
+
+
+def _require_constant_parameters(targets: Targets) -> None:
+    """A number that changes may be a result of the step, which would give the model its answer."""
+    for name, before in targets.start_parameters.items():
+        if any(later.get(name, before) != before for later in targets.parameters):
+            raise ConfigError(
+                f"Parameters: '{name}' changes during the simulation, so it may be a result that "
+                "is unknown before a step. List in 'names' only the numbers that are prescribed, "
+                "such as coefficients or a forcing."
+            )
 
 
 def _with_intervals(targets: Targets) -> Sequence[Mapping[str, float]]:

@@ -47,6 +47,7 @@ from workflow.data.abilities.transform_abilities import Reflects
 from workflow.data.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.data.protocols import Normaliser
 from workflow.data.types import Array, Key, Sample, SpectrumAxis
+from workflow.scoring.doubts import Doubt
 from workflow.scoring.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
 from workflow.system.csv_cells import write_table
 
@@ -293,6 +294,7 @@ class Evaluation:
         mirrored: The samples may be reflected in u_x, so their flow does not identify regions.
         columns: Those of the clouds. Only momenta have regions, a direction and vortices.
         mirrors: Those of training, whose images the look-up then knows too.
+        doubt: That about the samples.
 
     Raises:
         ConfigError: The model does not support evaluation.
@@ -314,7 +316,9 @@ class Evaluation:
         mirrored: bool = False,
         columns: CloudColumns = MOMENTA,
         mirrors: Sequence[Reflects] = (),
+        doubt: Doubt = Doubt.NONE,
     ) -> None:
+        self._doubt = doubt
         scale = Scaler(normaliser=normaliser, moments=moments)
         self._trained = ModelPredictor(model, state, scale, draws=draws, seed=seed)
         self._samples, self._draws = samples, draws
@@ -408,7 +412,7 @@ class Evaluation:
             errors = {p.name: means[p.name][column] for p in predictors if p.name in means}
             if predictors and not np.isnan(own := errors.pop(predictors[0].name, np.nan)):
                 answered = {name: error for name, error in errors.items() if not np.isnan(error)}
-                found.append(verdict(title, own, answered, least))
+                found.append(verdict(title, own, answered, least, self._doubt))
         if failed := sum(math.inf in (row["w1_x"], row["spectrum_square"]) for row in self.rows):
             found.append(f"Predictions that are not finite: {failed}. See boxes.csv.")
         return found

@@ -24,6 +24,7 @@ from workflow.data.windows.rollout import latest_frame, masked_like
 from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.errors import DataError
 from workflow.scoring.cost import StepTimer, describe_threads
+from workflow.scoring.doubts import Doubt, doubt_of_errors
 from workflow.scoring.drift_and_power import DriftAndPower, table_lines
 from workflow.scoring.estimates import estimates_of, is_no_estimate
 from workflow.scoring.field_scores import (
@@ -326,8 +327,11 @@ class FieldEvaluation:
             self._example = new
 
     @np.errstate(all="ignore")
-    def results(self, channels: Sequence[str]) -> dict[str, Any]:
-        """Return the mean VRMSE of one step, of rollouts, by channel and by number of steps."""
+    def results(self, channels: Sequence[str], doubt: Doubt = Doubt.NONE) -> dict[str, Any]:
+        """Return the mean VRMSE of one step, of rollouts, by channel and by number of steps.
+
+        `doubt` is that about the samples.
+        """
         first = np.stack(self._errors[1])
         if np.isnan(first).all():
             raise DataError("VRMSE is undefined, because every target is uniform in space.")
@@ -342,8 +346,10 @@ class FieldEvaluation:
             (origin, {name: e for name, e in errors.items() if name != self._hidden})
             for origin, errors in self._by_origin
         )
+        doubt = doubt or self._doubt_of_errors(first, means(first))
         results: dict[str, Any] = {
             "format": 1,
+            "doubt": doubt.value,
             **({"draws": self._draws} if self._draws > 1 else {}),
             "one_step": means(first),
             "rollout": means(np.stack(later)) if later else None,
@@ -353,9 +359,19 @@ class FieldEvaluation:
         }
         if self._history:
             findings = self._rollouts.conclude(channels, steps=self._steps)
-            results["verdict"] = findings.verdict.to_stored()
+            results["verdict"] = findings.verdict.doubted(doubt).to_stored()
             results["drift_and_power"] = self._drift_and_power.results(channels)
         return results
+
+    def _baseline_errors(self, means: Mapping[str, float]) -> dict[str, float]:
+        return {name: means[name] for name in self._compared_with if name in means} | {"mean": 1.0}
+
+    def _doubt_of_errors(self, errors: Array, means: Mapping[str, float]) -> Doubt:
+        """Compare the single steps, (samples, columns, channels), with the best baseline's."""
+        columns = dict(zip(self._columns, errors.swapaxes(0, 1), strict=True))
+        columns["mean"] = np.where(np.isnan(columns["model"]), np.nan, 1.0)
+        baselines = self._baseline_errors(means)
+        return doubt_of_errors(columns["model"], columns[min(baselines, key=baselines.__getitem__)])
 
     def text(self, results: Mapping[str, Any]) -> str:
         """Format `results` as a table."""
@@ -377,8 +393,8 @@ class FieldEvaluation:
             )
         else:
             own = results["one_step"]
-            baselines = {name: own[name] for name in self._compared_with if name in own}
-            lines.append(verdict("VRMSE", own["model"], baselines | {"mean": 1.0}, None))
+            baselines, doubt = self._baseline_errors(own), Doubt(results["doubt"])
+            lines.append(verdict("VRMSE", own["model"], baselines, None, doubt))
         if of_rollouts := RolloutVerdict.from_stored(results.get("verdict")):
             lines += [*table_lines(results["drift_and_power"]), *of_rollouts.sentences()]
         return "\n".join(lines)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,8 @@ from workflow.data.types import Array
 from workflow.data.windows.steps import single_step
 from workflow.ingest.local.trained_chain import learns_whole_domain
 from workflow.migrations.stored_text import keep_stored_text
+from workflow.scoring import model_verdict
+from workflow.scoring.model_verdict import Verdict
 from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     best_or_all,
@@ -37,6 +40,7 @@ from workflow.state.checkpoint import (
     read_newest_valid,
 )
 from workflow.state.source_facts import resume_arrays, source_facts, stored_extremes
+from workflow.state.verdict_file import read_verdict
 from workflow.system.prefixes import under
 
 EXAMPLES = 4  # validation samples exported with the weights
@@ -52,12 +56,18 @@ def contents(place: Path) -> tuple[Path, dict[str, Array], dict[str, Any]]:
     saved = resume_arrays(path)
     about |= extremes.to_header(stored_extremes(path))
     about |= {key: facts[key] for key in (SELF_CHECK, plugin_code.KEY) if key in facts}
+    about |= {model_verdict.KEY: _verdict(path, facts).to_stored()}
     arrays = {
         **weights,
         **{MOMENTS + name: array for name, array in moments.items()},
         **{EXAMPLE + name: array for name, array in _examples(saved, about).items()},
     }
     return path, arrays, about
+
+
+def _verdict(checkpoint: Path, facts: Mapping[str, Any]) -> Verdict:
+    verdict = Verdict.from_stored(read_verdict(checkpoint, facts))
+    return replace(verdict, diverged=bool(facts.get("diverged")))
 
 
 def build_header(

@@ -60,7 +60,7 @@ def load(
     device: Device = None,
     allow_changed_code: bool = False,
 ) -> Surrogate:
-    """Load a trained model, unless it no longer computes what it did.
+    """Load a trained model, unless it no longer computes what it did. Warn if its verdict fails.
 
     Args:
         path: A safetensors or ONNX file of `billow export`, a checkpoint, or a run folder. The run
@@ -93,6 +93,8 @@ def load(
     if trust:  # otherwise it cannot call the user's transforms or normaliser
         with checking():
             plugin_code.verify_definitions(model.about, plugin_code.TRANSFORMS)
+    if failures := model.verdict.failures():
+        log.warning("%s has failed its validation. %s", path, " ".join(failures))
     return model
 
 

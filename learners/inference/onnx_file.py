@@ -52,7 +52,9 @@ def serialise(
     rest.name = "billow"
     rest.initializer.extend(numpy_helper.from_array(arrays[n], n) for n in arrays if n not in used)
     held = {t.name: numpy_helper.to_array(t) for t in (*model.graph.initializer, *rest.initializer)}
-    onnx.helper.set_model_props(model, file_header(FORMAT_2, held, about))
+    # A graph cannot set its precision. This is the option of onnxruntime's CUDA provider.
+    precision = {"use_tf32": "0"} if about["model"].get("tf32") is False else {}
+    onnx.helper.set_model_props(model, file_header(FORMAT_2, held, about) | precision)
     return bytes(model.SerializeToString())
 
 

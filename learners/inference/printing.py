@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from learners.inference.trained import TrainedModel
 from workflow.data.plugins import shorten
+from workflow.scoring.model_verdict import Verdict
 
 WIDTH = 100  # of a line
 
@@ -27,4 +28,5 @@ def describe_model(trained: TrainedModel, ranges: Mapping[str, tuple[float, floa
     if ranges:
         spans = (f"{name} {low:.3g} to {high:.3g}" for name, (low, high) in ranges.items())
         lines.append(f"  parameters: {', '.join(spans)}")
-    return "\n".join(shorten(line, WIDTH) for line in lines)
+    verdict = (f"  {sentence}" for sentence in Verdict.of_header(about).sentences())
+    return "\n".join([*(shorten(line, WIDTH) for line in lines), *verdict])

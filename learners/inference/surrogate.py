@@ -45,6 +45,7 @@ from workflow.data.types import Array
 from workflow.data.windows.rollout import library_of
 from workflow.data.windows.steps import EDGES, INPUT, POSITIONS, TARGET
 from workflow.errors import DataError
+from workflow.scoring.model_verdict import Verdict
 
 
 class Follower(Protocol):
@@ -84,6 +85,11 @@ class Surrogate:
     def contract(self) -> DataContract:
         """What is known of the data that the model was trained on."""
         return DataContract.from_stored(self.about)
+
+    @cached_property
+    def verdict(self) -> Verdict:
+        """What its run has found. Print it, or ask whether it `fails`."""
+        return Verdict.of_header(self.about)
 
     @property
     def masks(self) -> bool:

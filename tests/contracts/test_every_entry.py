@@ -53,7 +53,7 @@ def without_billow(inputs, parameters, capsys):
     if hasattr(torch.jit, "trace"):
         yield "TorchScript", kit.torchscript()(*map(torch.tensor, inputs.values()))
     else:
-        assert main(["export", "run", "--out", "m.torchscript"]) == 2
+        assert main(["export", "run", "--out", "m.torchscript", "--allow-failing"]) == 2
         assert f"{torch.__version__} has no TorchScript" in capsys.readouterr().err
 
 
@@ -68,7 +68,7 @@ def test_all_entries_agree(tmp_path, monkeypatch, capsys, caplog, name):
     given = keywords.get("given", frames[:, :0])
     inputs = {"input": np.hstack([frames, given]), **keywords.get("mesh", {})}
     for file in ("m.safetensors", "m.onnx"):
-        billow.export("run", file)
+        billow.export("run", file, allow_failing=True)
     caplog.clear()
 
     expected = model.predict(inputs, parameters=kind.parameters)["target"]

@@ -47,7 +47,9 @@ def test_a_module_from_a_cell_is_trained_fine_tuned_and_called(tmp_path, monkeyp
     assert stencil == pytest.approx([0.35, 0.6, 0.05], abs=0.02)
 
     run = max((tmp_path / "runs").iterdir())  # the kernel has ended
-    with started(tmp_path, "export", run, "--out", tmp_path / "m.torchscript") as process:
+    with started(
+        tmp_path, "export", run, "--out", tmp_path / "m.torchscript", "--allow-failing"
+    ) as process:
         assert process.wait(timeout=120) == 0, process.output()
     constant = torch.full((1, 1, 50), 300.0)
     module = torch.jit.load(tmp_path / "m.torchscript")

@@ -103,7 +103,18 @@ def test_c_receives_the_forecasts_of_the_model(folder, run):
         assert infer.wait(60) == 0, infer.output()
     errors = [float(error) for error in re.findall(r"off by (\S+)", solver.output())]
     truth = solution()[:, None]
-    assert main(["export", str(run.folder), "--out", str(folder / "model.safetensors")]) == 0
+    assert (
+        main(
+            [
+                "export",
+                str(run.folder),
+                "--out",
+                str(folder / "model.safetensors"),
+                "--allow-failing",
+            ]
+        )
+        == 0
+    )
     forecasts = billow.load_model(folder / "model.safetensors").predict({"input": truth[:-1]})[
         "target"
     ]

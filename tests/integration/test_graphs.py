@@ -18,7 +18,7 @@ def test_a_graph_network_learns_and_is_exported(tmp_path, capsys):
     assert run.summary["ledger_closed"]
     assert run.summary["loss_last"] < 0.01 * run.summary["loss_first"]
 
-    assert main(["export", str(run.folder), "--out", str(exported)]) == 0
+    assert main(["export", str(run.folder), "--out", str(exported), "--allow-failing"]) == 0
     unseen = [graphs.graph(graphs.positions(99, least)) for least in (5, 300)]
     inputs = [{name: sample[name] for name in ("x", "edge_index")} for sample in unseen]
     predicted = billow.load_model(exported, trust="tests").predict(inputs)["y"]
@@ -26,7 +26,7 @@ def test_a_graph_network_learns_and_is_exported(tmp_path, capsys):
 
     for words in (
         ("evaluate", run.folder),
-        ("export", run.folder, "--out", tmp_path / "model.onnx"),
+        ("export", run.folder, "--out", tmp_path / "model.onnx", "--allow-failing"),
         ("infer", run.folder, "--on", tmp_path / "particles.bp5", "--out", tmp_path / "p.bp5"),
     ):
         assert main([*map(str, words)]) == 2
@@ -70,7 +70,18 @@ def test_fields_are_scaled_before_they_lose_their_precision(tmp_path, cells):
     billow.run(config, "limits.max_steps=3", out=tmp_path / "run", inline=True)
     resumed = billow.resume(tmp_path / "run", "limits.max_steps=null", inline=True).summary
     assert resumed["weights_digest"] == whole["weights_digest"]
-    assert main(["export", str(tmp_path / "run"), "--out", str(tmp_path / "m.safetensors")]) == 0
+    assert (
+        main(
+            [
+                "export",
+                str(tmp_path / "run"),
+                "--out",
+                str(tmp_path / "m.safetensors"),
+                "--allow-failing",
+            ]
+        )
+        == 0
+    )
     model = billow.load_model(tmp_path / "m.safetensors", trust="tests")
     predicted = model.predict([{"input": 1e6 + signal[None], **graphs.with_counts({})}])["target"]
     np.testing.assert_allclose(predicted[0, 0] - 1e6, -signal, atol=2e-4)

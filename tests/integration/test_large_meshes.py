@@ -36,7 +36,7 @@ def test_on_ray_with_a_resume_and_all_commands(tmp_path, ray_session, monkeypatc
     assert mesh_bytes < saved_bytes < mesh_bytes + values.nbytes
 
     model = tmp_path / "model.safetensors"
-    assert command("export", run.folder, "--out", model) == 0
+    assert command("export", run.folder, "--out", model, "--allow-failing") == 0
     assert command("infer", model, "--on", recording, "--out", tmp_path / "out.bp5") == 0
     errors = np.array(read(tmp_path / "out.bp5", "prediction/target"))[:, 0] - values[1:]
     assert errors.std() < 0.3 * np.diff(values, axis=0).std()

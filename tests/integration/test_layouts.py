@@ -63,7 +63,7 @@ def test_an_export_forecasts_a_source_without_steps(tmp_path, capsys):
     config = generate(write_bp(tmp_path / "heat.bp", steps), capsys)
     run = billow.run(config, "limits.steps_after_end=5", out=tmp_path / "run", inline=True)
     model, out = tmp_path / "model.safetensors", tmp_path / "predictions.bp5"
-    assert command("export", run.folder, "--out", model) == 0
+    assert command("export", run.folder, "--out", model, "--allow-failing") == 0
     bare = write_bp(tmp_path / "bare.bp", [{"T": u} for u in fields])
     assert command("infer", model, "--on", bare, "--out", out) == 0
     expected = billow.load_model(model).predict({"input": fields[:, None]})["target"]
@@ -75,7 +75,7 @@ def test_a_graph_network_learns_diffusion_on_a_mesh(tmp_path, capsys):
     values, _, _ = write_vtx(tmp_path / "mesh.bp", 20)
     run = billow.run(generate(tmp_path / "mesh.bp", capsys), out=tmp_path / "run", inline=True)
     model, out = tmp_path / "model.safetensors", tmp_path / "predictions.bp5"
-    assert command("export", run.folder, "--out", model) == 0
+    assert command("export", run.folder, "--out", model, "--allow-failing") == 0
     assert command("infer", model, "--on", tmp_path / "mesh.bp", "--out", out) == 0
     errors = np.array(read(out, "prediction/target"))[:, 0] - values[1:]
     assert errors.std() < 0.3 * np.diff(values, axis=0).std()
@@ -113,7 +113,7 @@ def test_a_model_takes_the_interval_and_knows_units_and_directions(tmp_path, cap
     assert "7 become training samples and 1 validation" in config.read_text()
     assert run.summary["ledger"]["transformed"] == 7 + 1
     model, out = tmp_path / "model.safetensors", tmp_path / "predictions.bp5"
-    assert command("export", run.folder, "--out", model) == 0
+    assert command("export", run.folder, "--out", model, "--allow-failing") == 0
 
     turned = write_cf(tmp_path / "turned.nc", hours, u[:, ::-1], lat=lat[::-1], units="kelvin")
     found = scores(run.folder, turned)
@@ -144,7 +144,7 @@ def test_a_model_from_before_axes_were_reversed_keeps_its_order(tmp_path, capsys
     saved = yaml.safe_load((folder / "config.yaml").read_text())
     del saved["source"]["layout"]["ascending"]
     (folder / "config.yaml").write_text(yaml.safe_dump(saved))
-    assert command("export", folder, "--out", model) == 0
+    assert command("export", folder, "--out", model, "--allow-failing") == 0
     same_rows = write_cf(tmp_path / "up.nc", np.arange(12), lat=np.arange(6))
     for trained in (folder, model):
         assert scores(trained, source) == scores(trained, same_rows)

@@ -36,7 +36,10 @@ def test_on_ray_with_a_resume_and_all_commands(tmp_path, capsys, ray_session):
     patches = np.stack([frames[0].arrays[f"mesh/on_{name}"] for name in ("lid", "walls")])
     inside = ~patches.any(axis=0)
     mesh = {"positions": files.positions_of(frames[0]).T, "edges": files.edges_of(frames[0])}
-    assert command("export", run.folder, "--out", tmp_path / "model.safetensors") == 0
+    assert (
+        command("export", run.folder, "--out", tmp_path / "model.safetensors", "--allow-failing")
+        == 0
+    )
     model = load(tmp_path / "model.safetensors")
     starts = np.arange(0, len(TIMES) - STEPS, STEPS)
     given = np.concatenate([patches, truth[0] * ~inside])[None]

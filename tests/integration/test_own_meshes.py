@@ -90,7 +90,12 @@ def test_a_mesh_in_another_unit_gets_a_warning(steady, tmp_path, caplog, scale):
 @pytest.mark.parametrize("name", ["model.onnx", "model.pt"])
 def test_exports_take_any_number_of_nodes_and_edges(steady, tmp_path, name):
     kind = "onnx" if name.endswith("onnx") else "torchscript"
-    assert command("export", steady.folder, "--format", kind, "--out", tmp_path / name) == 0
+    assert (
+        command(
+            "export", steady.folder, "--format", kind, "--out", tmp_path / name, "--allow-failing"
+        )
+        == 0
+    )
     rng = np.random.default_rng(0)
     positions = rng.random((1, 2, 131), np.float32)
     edges = rng.integers(131, size=(1, 2, 517)).astype(np.float32)
@@ -197,7 +202,18 @@ def test_a_network_of_points_needs_no_edges(tmp_path, inputs):
     out = tmp_path / "predicted.pvd"
     assert command("infer", run.folder, "--on", tmp_path / "new.vtu", "--out", out) == 0
     np.testing.assert_allclose(pyvista.read(out)[0]["u"], predicted[0], atol=1e-3)
-    assert command("export", run.folder, "--format", "onnx", "--out", tmp_path / "m.onnx") == 0
+    assert (
+        command(
+            "export",
+            run.folder,
+            "--format",
+            "onnx",
+            "--out",
+            tmp_path / "m.onnx",
+            "--allow-failing",
+        )
+        == 0
+    )
     session = onnxruntime.InferenceSession(tmp_path / "m.onnx")
     (exported,) = session.run(None, dict.fromkeys(inputs, points[0][None]))
     np.testing.assert_allclose(exported[0], predicted, atol=1e-3)

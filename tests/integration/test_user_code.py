@@ -35,7 +35,7 @@ def use_the_run(folder):
     run, data = folder / "run", folder / "wave.bp5"
     command("evaluate", run, "--out", folder / "held-out")
     command("evaluate", run, "--on", data, "--out", folder / "all")
-    command("export", run, "--out", folder / "model.safetensors")
+    command("export", run, "--out", folder / "model.safetensors", "--allow-failing")
     command("infer", run, "--on", data, "--out", folder / "predictions.bp5")
     return billow.load_model(folder / "model.safetensors", trust="tests")
 

@@ -124,7 +124,13 @@ def trained_model(look):
     python(f"import billow; billow.run({CONFIG}, out='run', inline=True)").wait()
     billow.check(CONFIG)
     billow.evaluate("run")
-    for name in ("run", *(billow.export("run", f"m.{kind}") for kind in ("safetensors", "onnx"))):
+    for name in (
+        "run",
+        *(
+            billow.export("run", f"m.{kind}", allow_failing=True)
+            for kind in ("safetensors", "onnx")
+        ),
+    ):
         billow.load_model(name).rollout(np.zeros((1, 1, 16), "float32"), 2)
 
 

@@ -121,6 +121,11 @@ class ValidationConfig(ConfigSection):
     windows: Annotated[int, Field(ge=2, le=MAX_SIZE)] = Field(
         16, description="Maximum number of validation outputs kept, spread evenly over the run."
     )
+    last: Annotated[int, Field(ge=0, le=MAX_SIZE)] = Field(
+        0,
+        description="The [last outputs](scores.md#the-last-outputs) of a single simulation that "
+        "are never trained on. Without them, its verdict claims no win. `init` writes 4.",
+    )
     max_samples: Count = Field(
         256, description="Maximum number of samples kept, divided equally among those outputs."
     )
@@ -143,6 +148,11 @@ class ValidationConfig(ConfigSection):
         description="The number that `keep_best` and `patience` minimise: a loss term, or one that "
         "a [callback](pytorch.md#callbacks) returns. Implies `keep_best`.",
     )
+
+    @property
+    def last_outputs(self) -> int:
+        """Nothing is held out beside a fixed set."""
+        return 0 if self.data else self.last
 
     @property
     def ranks_checkpoints(self) -> bool:

@@ -354,12 +354,14 @@ class Targets(NamedTuple):
         parameters: The simulation's parameters at each.
         first_given: The channel of "input" at which the fields given for each of them begin.
         start_s: The time of the newest input frame; NaN if there is none.
+        start_parameters: The simulation's parameters at that frame.
     """
 
     times_s: tuple[float, ...]
     parameters: tuple[Mapping[str, float], ...]
     first_given: int
     start_s: float = float("nan")
+    start_parameters: Mapping[str, float] = {}
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -330,7 +330,8 @@ class BaseRun(ABC):
             last_step=self._last_drawn_step(),
             lag=plan.lag,
             on_loss=ensembles.loss_listener(config, self.journal, inline=self.inline),
-            on_insert=self.validator.trained.add,
+            on_insert=self.validator.note_training_samples,
+            on_last=self.validator.last.pending.append,
             on_output=self.validator.spans.add,
             capacity=plan.shard_capacity if snapshots else 0,
             checkpointed=partial(
@@ -600,7 +601,7 @@ class BaseRun(ABC):
         self._watch_drops()
         if self._fixed_set or self._pretrained:
             self._compare_contracts()
-        self.validator.windows.fetch_new(self.executor, self.feed.held_out)
+        self.validator.fetch_new(self.executor, self.feed.held_out)
         self._memory.turn()
         self._caches.turn()
 
@@ -694,6 +695,7 @@ class BaseRun(ABC):
     def _stop_reading(self) -> None:
         self._leave_stream(self.executor)
         if self._stopping_signal() and resume.is_external_live_stream(self.plan):
+            self.ingest.in_flight.hold_out_last()
             self.feed.insert_all(self.ingest.ready)  # a resume could not read them again
 
     def _leave_stream(self, executor: Executor | None) -> None:

@@ -110,7 +110,7 @@ class Conclusion:
                 break  # a replacement may never get its resources
             self._turn()
             self._watch_faults(self._training.steps)
-        self._validator.windows.fetch_new(self._executor, self._feed.held_out)
+        self._validator.fetch_new(self._executor, self._feed.held_out)
 
     def _turn(self) -> None:
         self._dispatcher.turn(TURN_S)
@@ -143,6 +143,7 @@ class Conclusion:
         if self._learners.able():
             count = len(self._validator.windows.samples())
             self._announce(f"the final validation on {count} sample(s)")
+            self._fetch_untrained()
             validated = self._validate()
             failure = SLOW_VALIDATION
         else:
@@ -151,6 +152,14 @@ class Conclusion:
         if problem or validated or self._is_stopping():
             return problem
         return failure
+
+    def _fetch_untrained(self) -> None:
+        """Let the next outputs serve as the last ones, if the run stops before its stream."""
+        last = self._validator.last
+        if not len(last.windows):
+            untrained = self._ingest.in_flight.untrained()
+            last.pending += [one.sample_lists() for one in untrained if not one.is_repeated]
+            last.fetch_new(self._executor)
 
     def _announce(self, work: str) -> None:
         self._journal.write("run/finishing", why=work)

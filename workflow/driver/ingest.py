@@ -67,6 +67,7 @@ def build_ingest(
         shards=actors.groups,
         held_out_every=0 if config.validation.data else config.validation.every,
         held_out_windows=config.validation.windows,
+        held_out_last=config.validation.last_outputs,
         open_deadline_s=config.source.stream.open_timeout_s,
         describe_producer=source.sign_of_life,
         secondary_streams=actors.partners(),

@@ -24,6 +24,7 @@ from workflow.driver.checkpoints.snapshot import LOADS_STATE
 from workflow.driver.checks.study import check_study
 from workflow.driver.conclusion import Conclusion
 from workflow.driver.factory import ActorFactory
+from workflow.driver.folder import write_json
 from workflow.driver.monitoring import remedy
 from workflow.driver.monitoring.telemetry import Telemetry, start_telemetry
 from workflow.driver.phase import Phase
@@ -38,14 +39,14 @@ from workflow.runtime.executor import (
     actor_index,
 )
 from workflow.runtime.faults import FaultInjector
-from workflow.state.checkpoint import inference_weights
+from workflow.state.checkpoint import checkpoint_path, inference_weights
 from workflow.state.plugin_code import changed_code
 from workflow.state.step_log import StepLog
+from workflow.state.verdict_file import VERDICT
 from workflow.system.commands import spelled
 from workflow.system.process.signals import StopWaiting
 from workflow.training.protocols import ModelTrainer
 from workflow.training.validation.callbacks import CallbackScheduler
-from workflow.training.validation.new_outputs import NEWEST
 
 log = logging.getLogger(__name__)
 
@@ -242,10 +243,17 @@ class Run(BaseRun):
             self.losses = conclusion.losses
             self.digests = conclusion.digests
             self.peaks = conclusion.peaks
+        if self.losses:
+            self._save_verdict()
         if problem:
             self.fail(problem)
         elif self.losses:
             self._name_remedy()
+
+    def _save_verdict(self) -> None:
+        checkpoint = checkpoint_path(self.folder, self.validator.judged_step)
+        if checkpoint.is_dir():
+            write_json(checkpoint / VERDICT, self.validator.verdict().to_stored())
 
     def _name_remedy(self) -> None:
         steps = self.training.steps
@@ -320,10 +328,7 @@ class Run(BaseRun):
         self.validator.start_if_due(self.executor, self.learners, step, moments)
         untrained = [*self.feed.untrained(step), *islice(self.ingest.ready, 1)]
         if untrained and step:
-            are_last = self.ingest.over() and len(self.ingest.ready) <= NEWEST
-            self.validator.score_new_outputs(
-                self.executor, self.learners, step, moments, untrained, are_last=are_last
-            )
+            self.validator.score_new_outputs(self.executor, self.learners, step, moments, untrained)
 
     def _waiting_for(self) -> str:
         has_learner = self.learners.initial_state is not None and self.learners.able()

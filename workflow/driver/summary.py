@@ -125,7 +125,7 @@ def summarise(run: DataContext) -> dict[str, Any]:
         "loss_last": losses.get("last", {}).get("total"),
         "losses": losses,
         "validation": run.validator.facts(),
-        **run.validator.scores(steps),
+        **run.validator.scores(),
         "rollout": rollout.to_stored() if rollout else None,
         "cost": cost.to_stored() if cost else None,
         "remedy": run.validator.remedy,

@@ -16,7 +16,7 @@ from workflow.data.abilities.transform_abilities import static_records
 from workflow.data.protocols import Transform
 from workflow.data.types import Box, Dropped, Frame
 from workflow.ingest.chain import description as chains
-from workflow.ingest.holding_out import HeldOutSelector
+from workflow.ingest.holding_out import HeldOutSelector, NewestOutputs
 from workflow.ingest.local.pipeline import DropReport
 from workflow.scoring.holdout import holds_out_trajectory
 from workflow.streams.layouts.numbering import Stamp
@@ -44,6 +44,7 @@ class SampleCounter:
     Args:
         chain: The transforms, which are left unchanged.
         every, windows: See `HeldOutSelector`.
+        last: See `NewestOutputs`. The outputs that wait count as validation samples.
         is_ensemble: The members say whether they are held out, unlike the trajectories of files.
 
     Attributes:
@@ -52,13 +53,20 @@ class SampleCounter:
     """
 
     def __init__(
-        self, chain: Sequence[Transform], every: int, windows: int, *, is_ensemble: bool = False
+        self,
+        chain: Sequence[Transform],
+        every: int,
+        windows: int,
+        *,
+        last: int = 0,
+        is_ensemble: bool = False,
     ) -> None:
         self.counts = Counts()
         self.uncertain = ""
         self._is_ensemble = is_ensemble
         self._selector = HeldOutSelector(every, windows)
         self._windows = copy.deepcopy(chains.time_windows(chain))
+        self._waiting = NewestOutputs[bool](last, self._windows.span if self._windows else 0)
         self._filling = chains.history_length(chain)  # outputs until there is a first sample
         self._missing = cache(lambda records: chains.missing_records(chain, records))
         index = chains.window_index(chain)
@@ -67,7 +75,8 @@ class SampleCounter:
         self._written: Counter[tuple[int, str]] = Counter()  # by member and given field
 
     def add(self, stamp: Stamp, records: tuple[str, ...]) -> bool:
-        """Count the next output, and return whether it gives training samples."""
+        """Count the next output, and return whether it or an earlier one is now trained on."""
+        ordinal = self.ordinal(stamp)
         if stamp.member is None and stamp.iteration in self._selector.known:
             self.counts.dropped["its step number is repeated", "defect"] += 1
             return False
@@ -81,11 +90,12 @@ class SampleCounter:
             self.counts.dropped["too few outputs precede it", "no_window"] += 1
         elif dropped:
             self.counts.dropped[dropped.reason, dropped.kind] += 1
-        elif held_out:
-            self.counts.validation += 1
         else:
-            self.counts.training += 1
-            return True
+            count = 0 if stamp.member else self._waiting.count_at(ordinal)
+            trained = sum(self._waiting.exchange(not held_out, count, has_samples=True))
+            self.counts.training += trained
+            self.counts.validation += 1 - trained
+            return trained > 0
         return False
 
     def ordinal(self, stamp: Stamp) -> int:
@@ -100,7 +110,7 @@ class SampleCounter:
     def _holds_out(self, stamp: Stamp) -> bool:
         every = self._selector.every
         if stamp.member is None or self._is_ensemble:
-            return self._selector.choose(stamp.iteration, stamp.member)
+            return self._selector.choose(stamp.iteration, stamp.member, stamp.time_s)
         return every > 0 and holds_out_trajectory(stamp.member.index, every)
 
     def _add_to_window(

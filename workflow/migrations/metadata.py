@@ -7,7 +7,7 @@ present rules.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from workflow.migrations.contracts import current_contract
@@ -42,6 +42,8 @@ def current_metadata(
     if version < 9:
         described = facts.pop("time_windows", None) or _description_in(read_windows())
         facts["contract"] = current_contract(described)
+    if version < 15:
+        _declare_prescribed(facts["kept"].get("transforms.chain", ()), facts)
     return facts
 
 
@@ -50,6 +52,7 @@ def current_header(stored: Mapping[str, Any]) -> dict[str, Any]:
     about: dict[str, Any] = current_specs(stored)
     if about.get("layout"):
         about["layout"].setdefault("ascending", False)
+    _declare_prescribed(about.get("transforms", ()), about)
     return about
 
 
@@ -73,6 +76,22 @@ def _make_rules_explicit(kept: dict[str, Any]) -> None:
         kept["validation.strided"] = True
     if kept.get("source.layout"):
         kept["source.layout"].setdefault("ascending", False)
+
+
+def _declare_prescribed(chain: Sequence[dict[str, Any]], facts: Mapping[str, Any]) -> None:
+    """Up to format 14, a model got its target's positions and numbers without a declaration."""
+    stages = {spec["use"].partition(":")[2]: spec for spec in chain if _is_built_in(spec)}
+    if "NextStep" not in stages or "prescribed_mesh" in stages["NextStep"]:
+        return
+    stages["NextStep"]["prescribed_mesh"] = "Graph" in stages
+    contract = facts.get("contract") or {}
+    names = contract.get("parameters", [])
+    if set(names) & set(contract.get("varying", ())) and "Parameters" in stages:
+        stages["Parameters"]["names"] = stages["Parameters"].get("names") or names
+
+
+def _is_built_in(spec: Mapping[str, Any]) -> bool:
+    return str(spec["use"]).startswith("transforms.")
 
 
 def _description_in(windows: Mapping[str, Any]) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -102,6 +103,14 @@ def _to_format_14(stored: _Stored) -> None:
         stored.arrays["held_out/counts"] = np.array([1, counts[1]], np.int64)
 
 
+def _to_format_15(stored: _Stored) -> None:
+    """Outputs were held out only by their numbers, and the scores of new ones were kept."""
+    stored.plain["position"]["held_out"].update(chosen_s=[], visited=[])
+    scored = json.loads(np.asarray(stored.arrays["held_out/new_outputs"]).tobytes())
+    due_step = scored["scores"][-1][2] + 20 if scored["scores"] else 0
+    stored.arrays["held_out/new_outputs"] = np.array([scored["newest"], due_step], np.int64)
+
+
 STEPS: Mapping[int, Callable[[_Stored], None]] = {
     2: _to_format_2,
     3: _to_format_3,
@@ -112,4 +121,5 @@ STEPS: Mapping[int, Callable[[_Stored], None]] = {
     11: _to_format_11,
     12: _to_format_12,
     14: _to_format_14,
+    15: _to_format_15,
 }

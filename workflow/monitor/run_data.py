@@ -31,10 +31,11 @@ from workflow.data.types import Array
 from workflow.errors import DataError
 from workflow.migrations.configs import current_config
 from workflow.monitor.overview_reader import read_overview
-from workflow.monitor.run_stats import RunStats, numbers, sanitise, weak_phases
+from workflow.monitor.run_stats import RunStats, sanitise
 from workflow.scoring.cost import StepCost
+from workflow.scoring.model_verdict import describe_scores
+from workflow.scoring.phases import weak_phases
 from workflow.scoring.rollout_verdict import RolloutVerdict
-from workflow.scoring.scores import verdict
 from workflow.state.journal import Event, decode
 from workflow.state.journal_reader import EventBatches, EventSearch, require_journal_files
 from workflow.state.liveness import read_summary, run_status
@@ -417,8 +418,7 @@ class RunData:
             first, last = float(summary["loss_first"]), float(summary["loss_last"])
             lines.append(f"  validation loss {last:.4g} (untrained: {first:.4g})")
             scores = summary["baselines"]
-            errors = numbers(scores["baselines"])
-            lines.append(f"  {verdict(scores['metric'], float(scores['value']), errors, None)}")
+            lines.append(f"  {describe_scores(scores)}")
             lines += [f"  {sentence}" for sentence in weak_phases(scores)]
             if rollout := RolloutVerdict.from_stored(summary["rollout"]):
                 lines += [f"  {sentence}" for sentence in rollout.sentences()]

@@ -7,7 +7,6 @@ import math
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, fields
 from functools import lru_cache
 from typing import Any
@@ -24,7 +23,9 @@ from workflow.monitor.wording import (
     frame_noun,
     intended_outcome,
 )
-from workflow.scoring.phases import PHASES
+from workflow.scoring.doubts import Doubt
+from workflow.scoring.model_verdict import OF_LAST
+from workflow.scoring.phases import weak_phases
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
@@ -511,12 +512,16 @@ class RunStats:
 
     def _baselines(self, event: Event) -> None:
         metric, value = sanitise(event.get("metric"), 60), number(event.get("value"))
+        if "iterations" in event:
+            metric += OF_LAST
         if value is None or (metric not in self.baselines and len(self.baselines) >= METRICS):
             return
         errors = {n: e for n, e in numbers(event.get("baselines")).items() if not math.isnan(e)}
         weak = weak_phases(event)
         self.beaten[metric] = bool(weak or better_baselines(value, errors, metric))
-        overall = verdict(metric, value, errors, number(event.get("floor")))
+        overall = verdict(
+            metric, value, errors, number(event.get("floor")), Doubt.from_stored(event.get("doubt"))
+        )
         self.baselines[metric] = " ".join([overall, *weak])[:-1]
 
     def _rollout(self, event: Event) -> None:
@@ -622,27 +627,6 @@ def numbers(terms: object) -> dict[str, float]:
     return found
 
 
-def weak_phases(scores: Mapping[str, Any]) -> list[str]:
-    """Return a sentence for each third of the time in which a model loses to persistence."""
-    sentences = []
-    for name in PHASES:
-        with suppress(KeyError, TypeError, ValueError, OverflowError):  # no samples, or damaged
-            phase = scores["phases"][name]
-            if "persistence" not in phase["beaten_by"]:
-                continue
-            own, other = float(phase["value"]), float(phase["baselines"]["persistence"])
-            of = "each simulation"
-            if phase["time_s"]:
-                start, end = phase["time_s"]
-                is_readable = abs(start) < 10 * (end - start)  # seconds since a far date are not
-                of = f"the time ({start:g} to {end:g})" if is_readable else "the time"
-            sentences.append(
-                f"The model LOSES to persistence in the {name} third of {of}: {own:.3g} against "
-                f"{other:.3g} on {counted(int(phase['samples']), 'sample')}."
-            )
-    return sentences
-
-
 @lru_cache(maxsize=1024, typed=True)  # the same few names come with every loss
 def _term_name(name: object) -> str:
     return sanitise(name, 60)
@@ -675,6 +659,7 @@ _TAKE: dict[str, Callable[[RunStats, Event], None]] = {
     "run/simulation_wait": RunStats._simulation_wait,
     "run/bottleneck": RunStats._bottleneck,
     "validation/baselines": RunStats._baselines,
+    "validation/last_outputs": RunStats._baselines,
     "validation/rollout": RunStats._rollout,
     "validation/remedy": RunStats._remedy,
     "ensemble/member": RunStats._ensemble_member,

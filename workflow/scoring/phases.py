@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 import numpy as np
 
 from workflow.data.types import Array, Member, Sample
+from workflow.scoring.scores import counted
 
 PHASES = ("early", "middle", "late")
 KEY = "time_spans"  # in a checkpoint's validation state
@@ -69,6 +71,27 @@ class TimeSpans:
             saved = json.loads(np.asarray(state[KEY]).tobytes())
             self._spans = {name: (first, last) for name, (first, last) in saved["spans"].items()}
             self._running = tuple(saved["running"])
+
+
+def weak_phases(scores: Mapping[str, Any]) -> list[str]:
+    """Return a sentence for each third of the time in which a model loses to persistence."""
+    sentences = []
+    for name in PHASES:
+        with suppress(KeyError, TypeError, ValueError, OverflowError):  # no samples, or damaged
+            phase = scores["phases"][name]
+            if "persistence" not in phase["beaten_by"]:
+                continue
+            own, other = float(phase["value"]), float(phase["baselines"]["persistence"])
+            of = "each simulation"
+            if phase["time_s"]:
+                start, end = phase["time_s"]
+                is_readable = abs(start) < 10 * (end - start)  # seconds since a far date are not
+                of = f"the time ({start:g} to {end:g})" if is_readable else "the time"
+            sentences.append(
+                f"The model LOSES to persistence in the {name} third of {of}: {own:.3g} against "
+                f"{other:.3g} on {counted(int(phase['samples']), 'sample')}."
+            )
+    return sentences
 
 
 def _simulation(stream: str, member: Member | None) -> str:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import accumulate, takewhile
 from typing import Any, NamedTuple
 
+from workflow.scoring.doubts import Doubt
 from workflow.scoring.error_spread import ErrorSpread
 from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE, counted
 
-VERSION = 3
+VERSION = 4
 SINCE_VERSION_2 = ("accurate_steps", "compared_steps", "compared", "tried", "wrong_sign")
 ACCURATE = 0.1  # VRMSE
 # When a wave returns to its start, persistence is briefly exact. So its error counts as at least
@@ -65,8 +66,10 @@ class RolloutVerdict:
         wrong_sign: Whether a field becomes negative that never is in the data.
         spread: That of the last errors, on a large grid.
         notes: Sentences on what limits these results.
+        doubt: Why the rollouts show no win. `beats` and `recovers` are then None.
+        unseen_steps: If `beats` rests on other, shorter rollouts, their `compared_steps`.
         version: In version 1, the only baseline was persistence, and any loss counted. Version 2
-            had no `spread`.
+            had no `spread`, and version 3 neither `doubt` nor `unseen_steps`.
     """
 
     accurate_steps: int = 0
@@ -81,6 +84,8 @@ class RolloutVerdict:
     wrong_sign: bool = False
     spread: ErrorSpread | None = None
     notes: tuple[str, ...] = ()
+    doubt: Doubt = Doubt.NONE
+    unseen_steps: int = 0
     version: int = VERSION
 
     @classmethod
@@ -104,12 +109,32 @@ class RolloutVerdict:
             notes=notes,
         )
 
+    def doubted(self, doubt: Doubt) -> RolloutVerdict:
+        """Return the verdict without its wins, if there is a reason to doubt them."""
+        if not doubt or (doubt is Doubt.CHANCE and self.beats is None):
+            return self
+        return replace(self, beats=None, recovers=None, doubt=doubt)
+
+    def with_wins_of(self, unseen: RolloutVerdict) -> RolloutVerdict:
+        """Join the verdict on outputs between trained ones with that on later outputs."""
+        loses = min(filter(None, [self.loses, unseen.loses]), default=None)
+        is_refuted = unseen.beats and loses and loses.steps <= unseen.beats.steps
+        return replace(
+            self,
+            beats=None if is_refuted else unseen.beats,
+            loses=loses,
+            recovers=None,
+            doubt=unseen.doubt,
+            unseen_steps=unseen.compared_steps,
+        )
+
     @property
     def useful_steps(self) -> int | None:
-        """The steps for which the model beats its baselines, or None if no error is defined."""
+        """The steps for which the model beats its baselines, or None if that is unknown."""
         if self.beats is not None:
             return self.beats.steps
-        return None if self.loses is None and not self.compared_steps else 0
+        is_unknown = self.doubt or (self.loses is None and not self.compared_steps)
+        return None if is_unknown else 0
 
     @property
     def fails(self) -> bool:
@@ -121,12 +146,19 @@ class RolloutVerdict:
         of_spread = self.spread.sentence() if self.spread else ""
         return [*filter(None, [*of_errors, of_spread, self._of_range()]), *self.notes]
 
+    def failures(self) -> list[str]:
+        """Return those of the sentences that state a loss or a divergence."""
+        of_loss = [self._of_baselines()] if self.loses else []
+        return of_loss + [self._of_range()] * self.leaves_range
+
     def _of_accuracy(self) -> str:
         if not self.compared_steps:
             return ""
         limit = "a tenth of the field's spread"
         rollouts = counted(self.compared, "rollout")
         evidence = f"{rollouts} of up to {counted(self.compared_steps, 'step')} compared"
+        if self.unseen_steps or self.doubt in (Doubt.BETWEEN, Doubt.TRAINED):
+            evidence += ", along the training data, which is optimistic"
         if not self.accurate_steps:
             return f"The error is above {limit} from the first step ({evidence})."
         steps = counted(self.accurate_steps, "step")
@@ -134,6 +166,8 @@ class RolloutVerdict:
 
     def _of_baselines(self) -> str:
         beats, loses = self.beats, self.loses
+        if loses is None and self.doubt and self.compared_steps:
+            return self.doubt.sentence("The rollouts show")
         if beats is None and loses is None:
             return "The model only ties with its better baseline." if self.compared_steps else ""
         if beats is None:
@@ -142,9 +176,11 @@ class RolloutVerdict:
             return f"The model LOSES to {loses.baseline} from {when} ({loses})."
         text = f"The model beats persistence for {counted(beats.steps, 'step')}"
         text += f", and the mean too ({beats.as_won})" if self.version > 1 else f" ({beats})"
+        if self.unseen_steps:
+            text += ", after the last trained output"
         if loses is not None:
             return f"{text}. It LOSES to {loses.baseline} at step {loses.steps} ({loses})."
-        if beats.steps < self.compared_steps:
+        if beats.steps < (self.unseen_steps or self.compared_steps):
             return f"{text}, and no longer after that."
         return f"{text}, as far as it was compared."
 
@@ -166,12 +202,14 @@ class RolloutVerdict:
 
     def to_stored(self) -> dict[str, Any]:
         """Return the JSON values."""
-        stored: dict[str, Any] = asdict(self) | {"notes": [*self.notes]}
+        stored: dict[str, Any] = asdict(self) | {"notes": [*self.notes], "doubt": self.doubt.value}
         for name in ("beats", "loses", "recovers"):
             stored[name] = stored[name] and stored[name]._asdict()
             if stored[name] and self.version == 1:
                 del stored[name]["mean"]
         stored["spread"] = self.spread.to_stored() if self.spread else None
+        if self.version < 4 and not self.doubt:
+            del stored["doubt"], stored["unseen_steps"]
         if self.version < 3:
             del stored["spread"]
         if self.version == 1:
@@ -198,6 +236,8 @@ class RolloutVerdict:
                 wrong_sign=bool(stored.get("wrong_sign")),
                 spread=ErrorSpread.from_stored(spread) if spread else None,
                 notes=tuple(map(str, stored["notes"])),
+                doubt=Doubt.from_stored(stored.get("doubt")),
+                unseen_steps=int(stored.get("unseen_steps", 0)),
                 version=int(stored["version"]),
             )
         except AttributeError, LookupError, TypeError, ValueError, OverflowError:

@@ -10,6 +10,7 @@ from statistics import NormalDist
 import numpy as np
 
 from workflow.data.types import Array
+from workflow.scoring.doubts import Doubt
 
 TIE = 1.05  # errors within this factor of each other are equal
 NEGLIGIBLE_VRMSE = 1e-3  # loses to nothing, not even to the persistence of a steady state
@@ -107,7 +108,13 @@ def better_baselines(value: float, baselines: Mapping[str, float], metric: str =
     return [name for name, error in baselines.items() if TIE * error < value or np.isnan(value)]
 
 
-def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: float | None) -> str:
+def verdict(
+    metric: str,
+    value: float,
+    baselines: Mapping[str, float],
+    floor: float | None,
+    doubt: Doubt = Doubt.NONE,
+) -> str:
     """State a model's error beside those of its baselines, and by how much it wins or loses."""
     shown = {"model": value, **baselines, **({} if floor is None else {"sampling floor": floor})}
     text = f"{metric}: " + ", ".join(f"{name} {error:.3g}" for name, error in shown.items())
@@ -116,7 +123,7 @@ def verdict(metric: str, value: float, baselines: Mapping[str, float], floor: fl
         return f"{text}."
     best = min(baselines, key=baselines.__getitem__)
     beaten = [name for name, error in baselines.items() if TIE * value < error]
-    outcome = f"The model wins against: {', '.join(beaten)}."
+    outcome = doubt.sentence() if doubt else f"The model wins against: {', '.join(beaten)}."
     if better:
         outcome = f"The model LOSES to: {', '.join(better)}."
     if not better and best not in beaten:

@@ -137,6 +137,7 @@ EVENTS = {
     "stream/unreadable": "A reader has skipped an output that it cannot read.",
     "transform/leave": "A reader has disconnected.",
     "validation/baselines": "The scores of the model and of its baselines.",
+    "validation/last_outputs": "The final scores on the `iterations` after the last trained one.",
     "validation/members": "The `parameters` and `errors` of each validation member.",
     "validation/new_outputs": "The scores on an `iteration` before it was trained on, and the "
     "error of the same weights on `held_out` samples.",

@@ -12,12 +12,13 @@ from contextvars import ContextVar
 from pathlib import Path
 
 FROM_PYTHON = ContextVar("from_python", default=False)
+SWITCHES = {"--inline": "inline=True", "--allow-failing": "allow_failing=True"}
 FLAG = re.compile(
     r"`billow (?P<call>run --resume|check)`"
     r"|billow [a-z]+ [^`\n]*"  # a command without a function keeps its flags
     r"|(?<![^\s(])--(?P<name>out|on|resume|inline|plot|rollout|draws|trained-on|format|method"
-    r"|quantize|tensor-train|skip-blocks|modules|calibration-steps|trust|allow-changed-code)"
-    r"(?![\w-])"
+    r"|quantize|tensor-train|skip-blocks|modules|calibration-steps|trust|allow-changed-code"
+    r"|allow-failing)(?![\w-])"
     r"(?: (?P<value>safetensors|onnx|torchscript|(?<=trust )\w+))?"
 )
 
@@ -32,8 +33,8 @@ def billow_command(*words: str | Path) -> str:
 
 
 def _python_call(name: str, *words: str) -> str:
-    keywords = ["inline=True"] * ("--inline" in words)
-    values = [word for word in words if word not in ("--inline", "--resume", "--continue")]
+    keywords = [keyword for flag, keyword in SWITCHES.items() if flag in words]
+    values = [word for word in words if word not in (*SWITCHES, "--resume", "--continue")]
     if "--out" in values:
         at = values.index("--out")
         if "--continue" not in words:  # Python starts a run again in a new folder
@@ -52,7 +53,7 @@ def spelled(text: str) -> str:
         if not flag["name"]:
             return flag[0]
         name = flag["name"].replace("-", "_")
-        value = flag["value"] or name in ("inline", "plot", "allow_changed_code")
+        value = flag["value"] or name in ("inline", "plot") or name.startswith("allow_")
         return f"{name}={value!r}" if value else f"`{name}`"
 
     return FLAG.sub(keyword, text) if FROM_PYTHON.get() else text

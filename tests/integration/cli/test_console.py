@@ -126,7 +126,7 @@ def test_warnings_of_actors_and_members_reach_the_terminal_and_the_summary():
 
 def test_an_export_named_pt_names_its_format_and_loads(caplog):
     assert main([*RUN, "--inline"]) == 0
-    assert main(["export", FOLDER, "--out", "model.pt"]) == 0
+    assert main(["export", FOLDER, "--out", "model.pt", "--allow-failing"]) == 0
     assert caplog.text.count("safetensors, which torch.load cannot read") == 1
     assert billow.load_model("model.pt", trust="newcomer").network[0].in_channels == 1
 

@@ -94,7 +94,18 @@ def test_a_posterior_is_evaluated_and_exported_from_its_checkpoint(run_small, li
     (report,) = run.folder.glob("evaluation-*/evaluation.md")
     assert "| vortex layer 2" in report.read_text()  # a reflection in z leaves the flow as it is
 
-    assert main(["export", str(run.folder), "--out", str(run.folder / "m.safetensors")]) == 0
+    assert (
+        main(
+            [
+                "export",
+                str(run.folder),
+                "--out",
+                str(run.folder / "m.safetensors"),
+                "--allow-failing",
+            ]
+        )
+        == 0
+    )
     model = billow.load_model(run.folder / "m.safetensors")
     clouds = model.examples["particles"]
     assert model.encode({"particles": clouds}).shape == (len(clouds), 2 * 6 + 4)

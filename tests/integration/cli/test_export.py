@@ -39,7 +39,18 @@ def trained(tmp_path_factory):
     place = tmp_path_factory.mktemp("trained")
     finished = run_in(place, inline=True, text=yaml.safe_dump(config))
     assert finished.summary["status"] == "ended", finished.explain()
-    assert main(["export", str(finished.folder), "--out", str(place / "khi.safetensors")]) == 0
+    assert (
+        main(
+            [
+                "export",
+                str(finished.folder),
+                "--out",
+                str(place / "khi.safetensors"),
+                "--allow-failing",
+            ]
+        )
+        == 0
+    )
     return finished, place / "khi.safetensors"
 
 
@@ -78,7 +89,7 @@ def test_what_does_not_fit_is_refused_by_name(trained, tmp_path, capsys):
         surrogate.predict({"spektrum": np.zeros((1, 16))})
     with pytest.raises(DataError, match=r"'particles' must have .* shape \(None, 6\)"):
         surrogate.predict({"particles": np.zeros((1, 16, 3, 6))})
-    assert main(["export", str(tmp_path), "--out", str(tmp_path / "x")]) == 2
+    assert main(["export", str(tmp_path), "--out", str(tmp_path / "x"), "--allow-failing"]) == 2
     assert "has no usable checkpoint" in capsys.readouterr().err
     other = tmp_path / "other.safetensors"
     save_file({"a": np.zeros(3)}, other)
@@ -92,7 +103,7 @@ def test_others_may_read_what_is_exported_as_any_file_of_the_user(trained, tmp_p
     old = os.umask(0o027)
     try:
         out = tmp_path / "new" / "folder" / "khi.safetensors"
-        assert main(["export", str(finished.folder), "--out", str(out)]) == 0
+        assert main(["export", str(finished.folder), "--out", str(out), "--allow-failing"]) == 0
     finally:
         os.umask(old)
     assert out.stat().st_mode & 0o777 == 0o640
@@ -150,7 +161,9 @@ np.save("out.npy", session.run(["spectrum"], {"particles": np.load("in.npy")})[0
 def test_onnx_runs_without_billow(trained, tmp_path, capsys, flags, tolerance):
     finished, file = trained
     out = str(tmp_path / "m.onnx")
-    assert main(["export", str(finished.folder), "--out", out, *flags.split()]) == 0
+    assert (
+        main(["export", str(finished.folder), "--out", out, *flags.split(), "--allow-failing"]) == 0
+    )
     assert re.search("original.*exported.*size.*latency.*validation", capsys.readouterr().out, re.S)
     surrogate = load(file)
     np.save(tmp_path / "in.npy", surrogate.examples["particles"])
@@ -167,6 +180,8 @@ def test_onnx_runs_without_billow(trained, tmp_path, capsys, flags, tolerance):
 @pytest.mark.medium
 def test_a_plain_export_prints_the_validation_loss_of_the_run(trained, tmp_path, capsys):
     finished, _ = trained
-    assert main(["export", str(finished.folder), "--out", str(tmp_path / "m")]) == 0
+    assert (
+        main(["export", str(finished.folder), "--out", str(tmp_path / "m"), "--allow-failing"]) == 0
+    )
     printed = re.search(r"validation loss in torch +(\S+) +(\S+)", capsys.readouterr().out).groups()
     assert [*map(float, printed)] == pytest.approx([finished.summary["loss_last"]] * 2, rel=1e-3)

@@ -118,7 +118,7 @@ def test_a_copy_of_a_private_run_is_private_from_the_start(here):
 
 
 def test_an_export_without_its_credential_predicts_like_the_run(here):
-    billow.export("run", "out.safetensors")
+    billow.export("run", "out.safetensors", allow_failing=True)
     exported, original = (billow.load_model(p, trust="theirs") for p in ("out.safetensors", "run"))
     given = {"input": original.examples["input"]}
     np.testing.assert_array_equal(
@@ -128,10 +128,10 @@ def test_an_export_without_its_credential_predicts_like_the_run(here):
 
 def test_a_model_that_needs_its_credential_is_exported_only_as_a_graph(here, capsys):
     Path("needs-token").touch()
-    assert main(["export", "run", "--out", "out.safetensors"]) == 2
+    assert main(["export", "run", "--out", "out.safetensors", "--allow-failing"]) == 2
     assert "wrong token" in capsys.readouterr().err
     assert not Path("out.safetensors").exists()
-    assert main(["export", "run", "--out", "out.torchscript"]) == 0
+    assert main(["export", "run", "--out", "out.torchscript", "--allow-failing"]) == 0
 
 
 def give_away(folder):

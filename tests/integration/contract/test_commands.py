@@ -122,7 +122,7 @@ def test_all_commands_make_the_same_samples(case, caplog):
     arrays = ([sample.arrays[name] for name in ("input", "target")] for sample in kept)
     assert sorted(np.concatenate(pair, dtype="f").tobytes() for pair in arrays) == trained
 
-    assert main(["export", "run", "--out", "model.safetensors"]) == 0
+    assert main(["export", "run", "--out", "model.safetensors", "--allow-failing"]) == 0
     for model in (["run"], ["model.safetensors", "--trust", "tests"]):
         for name, stream in (("evaluate", "test"), ("infer", "infer")):
             assert command(name, *model, "--on", *on.split()) == 0

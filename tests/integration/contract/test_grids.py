@@ -28,7 +28,7 @@ class SmoothsWideGrids(nn.Conv2d):
 def exported(kind, outputs, **model):
     """Return the trained model, and its export as a function that uses nothing of Billow's."""
     run(config({"contact": write("train.bp5", outputs)}, **model), "validation.every=4")
-    file = billow.export("run", "model", format=kind)
+    file = billow.export("run", "model", format=kind, allow_failing=True)
     trained = billow.load_model("run", trust=("tests", "torch"))
     if kind == "onnx":
         session = open_session(file.read_bytes())
@@ -112,7 +112,7 @@ def test_another_cell_size_is_refused_if_the_network_has_learned_one(spacings, m
     members = [{"spacing": spacing} for spacing in 2 * spacings]
     run(config({"producer": {"use": spaced}, "ensemble": {"members": members}}, **model))
     fine = write("fine.bp5", waves(2, outputs=12), spacing=0.5)
-    billow.export("run", "model.safetensors")
+    billow.export("run", "model.safetensors", allow_failing=True)
     for trained in ("run", "model.safetensors"):
         assert command("infer", trained, "--on", fine, "--trust", "torch") == code
     tuned = run(config({"contact": fine}, **model, init_from="run"), out="tuned")

@@ -67,7 +67,7 @@ def train(*overrides, out="run", **model):
 
 
 def exported(folder):
-    assert main(["export", folder, "--out", f"{folder}.safetensors"]) == 0
+    assert main(["export", folder, "--out", f"{folder}.safetensors", "--allow-failing"]) == 0
     return billow.load_model(f"{folder}.safetensors", trust="checked")
 
 
@@ -91,8 +91,10 @@ def uses_of_the_model(allowed=False):
             "evaluate", "run.safetensors", "--trust", "checked", *on, "--out", "made-b"
         ),
         "evaluate from Python": lambda: billow.evaluate("run", out="made-c", **keyword),
-        "export": cli("export", "run", "--out", "made.safetensors"),
-        "export from Python": lambda: billow.export("run", "made.pt", **keyword),
+        "export": cli("export", "run", "--out", "made.safetensors", "--allow-failing"),
+        "export from Python": lambda: billow.export(
+            "run", "made.pt", **keyword, allow_failing=True
+        ),
         "infer": cli("infer", "run", *on, "--out", "made.bp5"),
         "resume": resume,
     }

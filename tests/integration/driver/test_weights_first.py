@@ -214,7 +214,12 @@ def test_weights_that_fit_are_kept_and_every_command_uses_them(
     assert billow.load_run(done.folder).summary["checkpoint"]["name"] == last
     data, about = json.loads(text)["source"]["contact"], []
     for name, folder in (("kept", done.folder), ("whole", whole.folder)):
-        assert main(["export", str(folder), "--out", str(tmp_path / f"{name}.model")]) == 0
+        assert (
+            main(
+                ["export", str(folder), "--out", str(tmp_path / f"{name}.model"), "--allow-failing"]
+            )
+            == 0
+        )
         about.append(billow.load_model(tmp_path / f"{name}.model", trust="tests").about)
     for header in about:
         header.pop("extremes", None)  # like the examples, they come from the resume state
@@ -303,7 +308,7 @@ def test_damaged_frames_are_counted_as_lost(stopped, tmp_path, part, damage, set
     for file, offset in lost:
         damage(file, offset)
     lost = {*lost} | {(file, offset) for file, offset in everything if not file.exists()}
-    assert main(["export", str(stopped), "--out", str(tmp_path / "model")]) == 0
+    assert main(["export", str(stopped), "--out", str(tmp_path / "model"), "--allow-failing"]) == 0
     assert billow.load_model(tmp_path / "model", trust="tests").about["step"] == 8
     settings += ("limits.max_steps=null",)
     with nullcontext() if part else pytest.raises(billow.RunFailed, match="its planned steps"):

@@ -246,7 +246,7 @@ def test_a_field_model_is_resumed_evaluated_exported_and_applied(tmp_path, stage
     assert [device[:3] for device in summary["devices"]] == ["GPU"] * (2 if stages else 1)
     if stages in (None, "sync"):
         assert main(["evaluate", run, "--on", str(source)]) == 0
-        assert main(["export", run, "--out", model]) == 0
+        assert main(["export", run, "--out", model, "--allow-failing"]) == 0
         assert next(billow.load_model(model, trust=["tests"]).network.parameters()).is_cuda
         assert (
             len(waves.infer(model, source, tmp_path / "out.bp5", "--actors", 0, "--trust", "tests"))
@@ -276,7 +276,18 @@ def resumed(folder, outputs, model, **window):
     gpu = billow.resume(folder / "run", "limits.max_steps=8", inline=True).summary
     assert gpu["devices"][0].startswith("GPU")
     assert gpu["weights_digest"] == whole["weights_digest"]
-    assert main(["export", str(folder / "run"), "--out", str(folder / "model.safetensors")]) == 0
+    assert (
+        main(
+            [
+                "export",
+                str(folder / "run"),
+                "--out",
+                str(folder / "model.safetensors"),
+                "--allow-failing",
+            ]
+        )
+        == 0
+    )
     return billow.load_model(folder / "model.safetensors", trust="tests")
 
 

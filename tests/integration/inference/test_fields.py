@@ -328,7 +328,20 @@ def test_a_simulation_reads_its_forecasts_until_ctrl_c(run, expected, tmp_path):
     ("name", "option"), [("a.onnx", "--format=onnx"), ("a.safetensors", "--skip-blocks=2")]
 )
 def test_other_exports_run(run, source, tmp_path, name, option):
-    assert main(["export", str(run), "--out", str(tmp_path / name), option, "--inline"]) == 0
+    assert (
+        main(
+            [
+                "export",
+                str(run),
+                "--out",
+                str(tmp_path / name),
+                option,
+                "--inline",
+                "--allow-failing",
+            ]
+        )
+        == 0
+    )
     last = infer(tmp_path / name, source, tmp_path / "out.bp5", "--trust=tests")[-1]
     direct = billow.load_model(tmp_path / name, trust="tests").predict({"input": boxes(18, 19)[:1]})
     np.testing.assert_allclose(last["forecast/target"][:1], direct["target"], rtol=1e-5)
@@ -336,7 +349,7 @@ def test_other_exports_run(run, source, tmp_path, name, option):
 
 @pytest.mark.slow
 def test_an_onnx_export_needs_neither_the_network_nor_trust(run, source, tmp_path, monkeypatch):
-    assert main(["export", str(run), "--out", str(tmp_path / "a.onnx")]) == 0
+    assert main(["export", str(run), "--out", str(tmp_path / "a.onnx"), "--allow-failing"]) == 0
     expected = infer(run, source, tmp_path / "torch.bp5")[-1]
     monkeypatch.delattr("tests.integration.inference.cases.Network")
     found = infer(tmp_path / "a.onnx", source, tmp_path / "onnx.bp5")[-1]
@@ -362,7 +375,7 @@ def test_a_model_of_patches_runs_on_whole_boxes_or_names_patch(tmp_path, capsys,
     source, model = tmp_path / "seen.bp5", tmp_path / "a.onnx"
     whole = infer(run, source, tmp_path / "whole.bp5")[-1]["forecast/target"]
     assert whole.shape == (3, 1, 4, 8)
-    assert main(["export", str(run), "--out", str(model)]) == 0
+    assert main(["export", str(run), "--out", str(model), "--allow-failing"]) == 0
     from_onnx = infer(model, source, tmp_path / "onnx.bp5")
     np.testing.assert_allclose(from_onnx[-1]["forecast/target"], whole, rtol=1e-4, atol=1e-4)
     convolve = torch.nn.Conv2d.forward  # as in a network with a position embedding:

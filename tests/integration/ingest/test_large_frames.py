@@ -273,7 +273,7 @@ def test_the_commands_after_a_run_read_its_frames(train, tmp_path, text):
         out.mkdir()
         for words in (
             ("evaluate", done.folder, "--out", out / "scores"),
-            ("export", done.folder, "--out", out / "model.safetensors"),
+            ("export", done.folder, "--out", out / "model.safetensors", "--allow-failing"),
             ("infer", done.folder, "--on", data, "--out", out / "predictions.bp5"),
         ):
             assert main([*map(str, words)]) == 0

@@ -353,7 +353,7 @@ def test_onnx_agrees_with_torch_on_other_grids_with_masks_and_offsets():
     }
     chain = [{**NEXT, "unroll": 2}, {"use": f"{FIELDS}:Patch", "size": 24}]
     train(config(chain, network=network, predict_change=True))
-    assert main(["export", "run", "--out", "model.onnx"]) == 0
+    assert main(["export", "run", "--out", "model.onnx", "--allow-failing"]) == 0
     in_onnx, in_torch = billow.load_model("model.onnx"), exported()
     for cells in (16, 46, 64, 82, 256):
         state = np.array(sea(1, cells))[None]

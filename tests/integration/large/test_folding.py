@@ -92,8 +92,10 @@ def test_the_exports_of_a_folded_model_take_even_and_odd_grids(init, trained_on)
     config["learners"]["model"]["network"] |= {"periodic": [False, True]}
     run = billow.run(config, "limits.max_steps=20", "learners.threads=1", out="run", inline=True)
     model = billow.load_model(run)
-    onnx = billow.load_model(billow.export(run, "model.onnx"))
-    script = torch.jit.load(billow.export(run, "model.pt", format="torchscript"))
+    onnx = billow.load_model(billow.export(run, "model.onnx", allow_failing=True))
+    script = torch.jit.load(
+        billow.export(run, "model.pt", format="torchscript", allow_failing=True)
+    )
     for part in (np.s_[:, :], np.s_[3:, :], np.s_[:131, :77], np.s_[:5, :2]):
         state = beside_land(0)[part][None, None].astype(np.float32)
         expected = model(state)

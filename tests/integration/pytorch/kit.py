@@ -55,7 +55,9 @@ def load(path="run"):
 
 
 def torchscript(source="run", file="model.pt"):
-    assert main(["export", source, "--format", "torchscript", "--out", file]) == 0
+    assert (
+        main(["export", source, "--format", "torchscript", "--out", file, "--allow-failing"]) == 0
+    )
     with warnings.catch_warnings(action="ignore"):  # torch.jit is deprecated
         module = torch.jit.load(file)
     for parameter in module.parameters():

@@ -145,7 +145,7 @@ def test_a_surface_from_stl_equals_that_from_vtp(capsys):
 def test_an_export_without_room_for_examples_keeps_their_shapes(monkeypatch):
     kit.run(kit.config(producer={"use": kit.wave, "cells": 1000}))
     monkeypatch.setattr(safetensors_file, "EXAMPLE_BYTES", 1000)
-    whole, model = kit.load(), kit.load(billow.export("run", "m.safetensors"))
+    whole, model = kit.load(), kit.load(billow.export("run", "m.safetensors", allow_failing=True))
     assert model.examples["input"].shape == (0, 1, 1000)
     x = whole.examples["input"]
     assert model(torch.tensor(x)).detach() == pytest.approx(whole(x))
@@ -172,4 +172,4 @@ def test_a_pytorch_without_torchscript_is_named(monkeypatch):
     kit.run(kit.config())
     monkeypatch.delattr(torch.jit, "trace", raising=False)
     with pytest.raises(billow.ConfigError, match=r"PyTorch 2\.\S+ has no TorchScript.*onnx"):
-        billow.export("run", "m.pt", format="torchscript")
+        billow.export("run", "m.pt", format="torchscript", allow_failing=True)

@@ -107,7 +107,11 @@ def test_later_commands_need_only_the_saved_copies(new_process, monkeypatch, tmp
     resumed = billow.resume("run", "limits.max_steps=99", inline=True).summary
     assert resumed["weights_digest"] == whole["weights_digest"]
     assert not [*Path("run").rglob("*.pickle")]
-    assert main(["evaluate", "run", "--plain"]) == main(["export", "run", "--out", "m"]) == 0
+    assert (
+        main(["evaluate", "run", "--plain"])
+        == main(["export", "run", "--out", "m", "--allow-failing"])
+        == 0
+    )
     with pytest.raises(billow.CheckpointError, match=r"trust=\('__main__',\)"):
         billow.load_model("m")
     assert kit.load("m")(np.ones((1, 1, 16))).shape == (1, 1, 16)
@@ -118,7 +122,7 @@ def test_later_commands_need_only_the_saved_copies(new_process, monkeypatch, tmp
     with pytest.raises(billow.ConfigError, match="is damaged"):
         kit.load("m")
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path / "of another user"))
-    assert main(["export", "run", "--out", "again"]) == 2
+    assert main(["export", "run", "--out", "again", "--allow-failing"]) == 2
     assert "was given to Billow as a Python object" in " ".join(capsys.readouterr().err.split())
 
 

@@ -68,7 +68,11 @@ def test_a_model_that_was_trained_with_the_text_keeps_it(monkeypatch, caplog):
         kit.run(settings, "limits.max_steps=3")
     resumed = billow.resume("run", "limits.max_steps=99", inline=True).summary
     assert resumed["weights_digest"] == whole["weights_digest"]
-    assert main(["evaluate", "run", "--plain"]) == main(["export", "run", "--out", "m"]) == 0
+    assert (
+        main(["evaluate", "run", "--plain"])
+        == main(["export", "run", "--out", "m", "--allow-failing"])
+        == 0
+    )
     assert all(isinstance(kit.load(path).network[1], nn.Softshrink) for path in ("m", "run"))
     assert "results are wrong" not in caplog.text
     kit.run(settings, out="new")

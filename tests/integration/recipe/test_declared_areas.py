@@ -55,4 +55,4 @@ def test_persistence_scores_as_numpy_has_it(tmp_path, case, order):
     errors = np.sqrt(mean(np.diff(u, axis=0) ** 2) / mean((u[1:] - mean(u[1:])) ** 2))
     found = run.summary["baselines"]["baselines"]["persistence"]
     assert errors.min() - 1e-4 < found < errors.max() + 1e-4
-    assert found == pytest.approx(errors.mean(), rel=0.02)
+    assert found == pytest.approx(errors[-3:].mean(), rel=1e-3)  # of the last outputs

@@ -69,7 +69,7 @@ def assert_exact(run):
 def test_a_model_counts_from_the_date_of_its_training(tmp_path, calendar):
     run = train(tmp_path, {"contact": str(write(tmp_path / "train.nc", 0))})
     other = write(tmp_path / "other.nc", 5, calendar=calendar)
-    billow.export(run, out=tmp_path / "model.safetensors")
+    billow.export(run, out=tmp_path / "model.safetensors", allow_failing=True)
     for model in (run, tmp_path / "model.safetensors"):
         out = tmp_path / f"{model is run}"
         scores = billow.evaluate(model, [other], rollout=2, out=out, trust="tests")

@@ -97,7 +97,7 @@ def test_evaluate_gives_the_scores_of_the_whole_grid(study, on_disk, tmp_path):
 
 def test_infer_writes_the_values_of_the_whole_grid(study, on_disk, tmp_path):
     _, run, large = study
-    export = billow.export(run, tmp_path / "model.safetensors")
+    export = billow.export(run, tmp_path / "model.safetensors", allow_failing=True)
 
     def infer(name):
         assert main(["infer", str(export), "--on", str(large), "--out", str(tmp_path / name)]) == 0

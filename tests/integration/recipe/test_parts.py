@@ -48,7 +48,11 @@ def trained(waves):
 def test_a_model_of_tiles_is_evaluated_and_applied_on_the_whole_domain(
     trained, waves, tmp_path, is_export
 ):
-    model = billow.export(trained, tmp_path / "m.safetensors") if is_export else trained.folder
+    model = (
+        billow.export(trained, tmp_path / "m.safetensors", allow_failing=True)
+        if is_export
+        else trained.folder
+    )
     outputs = np.array([*map(wave, range(30))], np.float32)[:, None]
     predicted = billow.load_model(model)(outputs[:-1])
     errors = (predicted - outputs[1:]) ** 2
@@ -184,7 +188,9 @@ def test_calls_on_all_parts_give_the_whole_grid(trained, seed):
 def test_an_export_states_its_halo_and_leaves_the_sums_to_the_caller(trained, tmp_path):
     state = np.float32(wave(40) + np.random.default_rng(0).normal(0, 0.1, (96, 64)))[None, None]
     whole = billow.load_model(trained)(state)
-    graph = billow.load_model(billow.export(trained, tmp_path / "part.onnx", part=True))
+    graph = billow.load_model(
+        billow.export(trained, tmp_path / "part.onnx", part=True, allow_failing=True)
+    )
     assert (graph.about["halo"], graph.about["conserved"]) == (3, [0])
     np.testing.assert_allclose(in_parts(graph, state, [[0, 30, 96], [0, 64]]), whole, atol=1e-5)
 
@@ -210,11 +216,15 @@ def test_a_part_that_holds_only_fill_values_is_masked(tmp_path, form):
         joined = in_parts(billow.load_model(run), state, [[0, 10, 30, 96], [0, 64]])
         np.testing.assert_allclose(joined, whole, atol=1e-5)
     elif form == "graph":
-        session = InferenceSession(billow.export(run, tmp_path / "part.onnx", part=True))
+        session = InferenceSession(
+            billow.export(run, tmp_path / "part.onnx", part=True, allow_failing=True)
+        )
         assert np.isnan(session.run(None, {"input": state[:, :, 7:33]})[0]).all()
     else:
         script = torch.jit.load(
-            billow.export(run, tmp_path / "part.pt", format="torchscript", part=True)
+            billow.export(
+                run, tmp_path / "part.pt", format="torchscript", part=True, allow_failing=True
+            )
         )
         assert script(torch.tensor(state[:, :, 7:33])).isnan().all()
 

@@ -104,7 +104,7 @@ def test_a_model_returns_the_stored_grid_with_its_copies(tmp_path, form):
     predicted = billow.load_model(run)(start)
     if form != "run":
         file = "m.onnx" if form == "onnx" else "m.pt"
-        billow.export(run, file, format=form)
+        billow.export(run, file, format=form, allow_failing=True)
         np.testing.assert_allclose(predicted_by(file, start), predicted, atol=1e-4)
     before, after = start[0, 0], predicted[0, 0]
     assert after.shape == before.shape

@@ -171,7 +171,7 @@ def test_every_export_predicts_as_the_run_does(tmp_path, grid):
         ("torchscript", "m.pt"),
         ("safetensors", "m.safetensors"),
     ):
-        billow.export(run, file, format=form)
+        billow.export(run, file, format=form, allow_failing=True)
         np.testing.assert_allclose(predicted_by(file, state), expected, atol=1e-4 * state.std())
 
 

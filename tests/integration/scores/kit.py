@@ -66,7 +66,7 @@ def vrmse(prediction, truth):
 
 def exported(place):
     out = f"model{len([*Path().glob('model*')])}.safetensors"
-    assert main(["export", str(place), "--out", out]) == 0
+    assert main(["export", str(place), "--out", out, "--allow-failing"]) == 0
     return billow.load_model(out, trust="tests")
 
 

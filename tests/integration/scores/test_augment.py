@@ -84,7 +84,11 @@ def test_an_augmented_run_resumes_exactly_and_works_with_all_commands():
         assert (patches == sample.arrays["target"][-1, 0]).all(axis=(2, 3)).any()  # not flipped
     assert evaluated("run")["verdict"]["compared_steps"] == whole["rollout"]["compared_steps"]
     assert evaluated("run", "--on", "train.bp5")["samples"] == 23
-    assert command("export", "run") == command("infer", "run", "--on", "train.bp5") == 0
+    assert (
+        command("export", "run", "--allow-failing")
+        == command("infer", "run", "--on", "train.bp5")
+        == 0
+    )
     with pytest.raises(billow.ConfigError, match=r"replay\.augment"):
         billow.resume("run", "replay.augment=[]", "limits.steps_after_end=5", inline=True)
 

@@ -30,7 +30,7 @@ def test_a_checkpoint_has_one_validation_loss(tmp_path, capsys, keeps_best):
     loss = run.summary["best"]["loss"] if keeps_best else run.summary["loss_last"]
     assert keeps_best == (loss != run.summary["loss_last"])
     assert RunTable([run.folder]).read()["rows"][0]["best"] == loss
-    billow.export(run, tmp_path / "m.safetensors")
+    billow.export(run, tmp_path / "m.safetensors", allow_failing=True)
     billow.evaluate(run)
     printed = re.findall(r"validation loss(?: in torch)? +(\S+)", capsys.readouterr().out)
     assert printed == [f"{loss:.4g}"] * 2

@@ -66,7 +66,7 @@ def test_mistakes_name_the_remedy(run):
 def test_a_model_warns_far_outside_the_range_of_its_training(run, tmp_path, caplog):
     members = run.summary["ensemble"]["members"]
     speeds = [member["parameters"]["speed"] for member in members if not member["held_out"]]
-    model = billow.load_model(billow.export(run, tmp_path / "m.safetensors"))
+    model = billow.load_model(billow.export(run, tmp_path / "m.safetensors", allow_failing=True))
     assert model.parameter_ranges == {"speed": (min(speeds), max(speeds))}
     model(states(1), parameters={"speed": 1.02 * max(speeds)})
     assert not caplog.text
@@ -140,7 +140,7 @@ def test_a_field_from_parameters_and_time_needs_no_array(tmp_path):
 
 
 def test_a_model_with_parameters_exports_as_torchscript(run, tmp_path):
-    billow.export(run, out=tmp_path / "model.pt", format="torchscript")
+    billow.export(run, out=tmp_path / "model.pt", format="torchscript", allow_failing=True)
     inputs = with_channel(states(1)[:2], [0.4, 0.7])
     found = torch.jit.load(tmp_path / "model.pt")(torch.tensor(inputs)).detach()
     np.testing.assert_allclose(found, billow.load_model(run)(inputs), atol=1e-4)

@@ -1,5 +1,7 @@
 """A long stream holds out few outputs, and validation keeps one of each regime."""
 
+import json
+
 import numpy as np
 import pytest
 from hypothesis import given
@@ -7,7 +9,7 @@ from hypothesis import strategies as st
 
 from tests.unit.training.test_held_out import iterations, sample
 from workflow.ingest.descriptors import Regime
-from workflow.ingest.holding_out import HeldOutSelector, count_held_out
+from workflow.ingest.holding_out import HeldOutSelector, NewestOutputs, count_held_out
 from workflow.training.validation.held_out import HeldOutWindows
 
 
@@ -75,3 +77,31 @@ def test_a_resumed_selector_knows_its_regimes(stop):
     resumed.load_state(first.state(ahead=2))
     after = held_out(resumed, range(stop, 200), regime)
     assert sorted({*before, *after}) == whole
+
+
+@pytest.mark.parametrize("restart", range(0, 40, 3))
+@pytest.mark.parametrize("first_number", [0, 7, 40])
+def test_a_restart_holds_out_the_same_times_under_any_numbers(restart, first_number):
+    selector, resumed = HeldOutSelector(6), HeldOutSelector(6)
+    before = {n for n in range(40) if selector.choose(n, time_s=0.1 * n)}
+    resumed.load_state(json.loads(json.dumps(selector.state(ahead=0))))
+    resumed.known = selector.known
+    outputs = enumerate(range(restart, 70), first_number)
+    after = {n for number, n in outputs if resumed.choose(number, time_s=np.float32(0.1) * n)}
+    assert {n for n in after if n < 40} == {n for n in before if n >= restart}
+    assert max(after) > 60
+
+
+@pytest.mark.parametrize("time_of", [lambda n: 0.0, lambda n: -n, lambda n: float("nan")])
+def test_times_that_do_not_advance_leave_the_choice_to_the_numbers(time_of):
+    selector = HeldOutSelector(6)
+    assert [n for n in range(18) if selector.choose(n, time_s=time_of(n))] == [3, 9, 15]
+
+
+@pytest.mark.parametrize(("outputs", "waiting"), [(14, 0), (16, 2), (21, 3), (27, 4), (500, 4)])
+def test_the_newest_outputs_wait_in_order(outputs, waiting):
+    newest, released = NewestOutputs(4, filling=3), []
+    for n in range(outputs):
+        released += newest.exchange(n, newest.count_at(n), has_samples=n >= 3)
+    assert len(newest) == waiting
+    assert released + newest.take_all() == [*range(outputs)]

@@ -1,5 +1,7 @@
 """Irregular times, extreme numbers, invalid cells, static fields and simulations that blow up."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -82,7 +84,8 @@ def test_members_with_only_a_first_and_a_last_output_are_paired():
 def test_each_step_of_an_unrolled_sample_equals_the_sample_of_that_step(large):
     def chain(unroll):
         step = NextStep(**U, history=2, stride=2, given=("f",), unroll=unroll)
-        return [step, Parameters(time=True, append_to="input"), Parameters(name="theta")]
+        forcing = partial(Parameters, names=("a",))
+        return [step, forcing(time=True, append_to="input"), forcing(name="theta")]
 
     def make(stages):
         chains.check(stages, None)

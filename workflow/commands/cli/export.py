@@ -13,8 +13,8 @@ from workflow.errors import sanitise_text
 from workflow.system.commands import spelled
 
 EXAMPLES = """The file contains the weights, the normalisation, a few example samples and a header
-that describes them. billow.load_model(FILE) loads it without the run folder. An ONNX file also runs
-without Billow, and a TorchScript file runs only in PyTorch or libtorch. Size, latency and
+with the run's verdict. billow.load_model(FILE) loads it without the run folder. An ONNX file also
+runs without Billow, and a TorchScript file runs only in PyTorch or libtorch. Size, latency and
 validation error are printed beside the original's.
 
 examples:
@@ -66,6 +66,11 @@ def add_options(command: argparse.ArgumentParser) -> None:
         help="steps per module (default: 200; 600 for a tensor train); 0 is plain rounding",
     )
     add("--inline", action="store_true", help="calibrate in this process, without Ray")
+    add(
+        "--allow-failing",
+        action="store_true",
+        help="also export a model that loses to a baseline or diverges",
+    )
     add_trust(command)
     add_allow_changed_code(command)
 
@@ -82,6 +87,7 @@ def run(options: argparse.Namespace) -> int:
 def export_and_print(place: Path, out: Path, options: Mapping[str, Any]) -> None:
     """Export with the fields of `ExportOptions`, and print the comparison."""
     from workflow.commands.evaluation.export import ExportOptions, export
+    from workflow.scoring.model_verdict import Verdict
 
     report = export(place, out, ExportOptions(**options))
     about = report.about
@@ -105,6 +111,9 @@ def export_and_print(place: Path, out: Path, options: Mapping[str, Any]) -> None
         print(f"A part of the domain needs a halo of {about['halo']} cells at each cut.")
     if report.table:
         print(format_table(report.table), *map(spelled, report.notes), sep="\n")
+    if "onnx" in about and about["model"].get("tf32") is False:
+        print("The model needs full float32. On a GPU, give onnxruntime the option use_tf32=0.")
+    print(Verdict.of_header(about))
 
 
 def describe_arrays(about: Mapping[str, Any]) -> Iterator[str]:

@@ -188,7 +188,7 @@ def evaluate(
             samples, again = make_samples(data, trained, screen, seeds=seeds)
         else:
             samples, again = held_out_samples(trained.validated), []
-        trained.warn_of_overlap([sample.fingerprint for sample in samples], is_test=bool(data))
+        repeated = trained.warn_of_overlap([one.fingerprint for one in samples], is_test=bool(data))
         training: Sequence[Sample] = ()
         if trained_on:  # validation samples are augmented, so the baselines' data must be too
             (training,) = make_samples(
@@ -211,6 +211,7 @@ def evaluate(
             mirrored=not data and trained.may_reverse_flow,
             mirrors=spectrum_mirrors(build_augmentation(config, trained.stages)),
             columns=cloud_columns(trained.contract(), chain, ModelAttributes(model).cloud),
+            doubt=trained.doubt(repeated, is_test=bool(data), has_members=bool(samples[0].member)),
         )
         evaluation.go(
             lambda done: screen.turn(lambda: f"{done} of {len(samples)} samples evaluated")

@@ -51,6 +51,7 @@ from workflow.ingest.local.trained_chain import for_trained_model, may_augment, 
 from workflow.ingest.local.unseen_data import Simulation
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.cost import StepCost, whole_grid
+from workflow.scoring.doubts import Doubt, doubt_of_errors
 from workflow.scoring.field_scores import levels_differ
 from workflow.scoring.member_scores import Origin
 from workflow.scoring.rollouts import further_starts
@@ -125,6 +126,7 @@ def evaluate_fields(
     contract = data.contracts[0]()
     first = next(data.steps)
     steps = itertools.chain(iter([first]), data.steps)
+    has_members = first.sample.member is not None
     by_loss = MeanLosses(surrogate, target)
     has_no_vrmse = model.predicts_logits or _is_one_cell(first, target)
     if coarse and (has_no_vrmse or not data.history or POSITIONS in first.arrays):
@@ -141,7 +143,8 @@ def evaluate_fields(
     if size == 1 or CellWeights.declared(contract, chain, target).has_numbers:
         labels = [channel.label for channel in contract.channels([target])]
         labels = labels if len(labels) == size else [target]
-        return _evaluate_numbers(predict, nearest, steps, target, labels, folder, screen)
+        doubt_of = partial(_doubt, trained, data, has_members=has_members)
+        return _evaluate_numbers(predict, nearest, steps, doubt_of, target, labels, folder, screen)
     periodic = traits_of(surrogate.network).periodic or False
     evaluation = FieldEvaluation(
         predict,
@@ -161,7 +164,6 @@ def evaluate_fields(
         periodic=None if POSITIONS in first.arrays else periodic,
         extremes=by_channel(trained.extremes(), contract, target) if data.history else None,
     )
-    has_members = first.sample.member is not None
     grid = whole_grid(first.sample.box, first.arrays[target].shape[1:], is_patch=data.apart)
     del first  # which may be large
     comparison = _comparison(coarse, trained, surrogate, data) if coarse else None
@@ -170,8 +172,9 @@ def evaluate_fields(
             stack.enter_context(closing(series))
         tally = _add_steps(evaluation, steps, data, chain, screen, comparison)
     repeated = trained.warn_of_overlap(tally.fingerprints, is_test=data.is_test)
+    doubt = trained.doubt(repeated, is_test=data.is_test, has_members=has_members)
     with screen:
-        results = evaluation.results(_channel_names(data, chain))
+        results = evaluation.results(_channel_names(data, chain), doubt)
     results |= {"samples": tally.counts.total(), "simulations": len(tally.counts)}
     results |= {"cells": tally.cells, "in_training_data": repeated}
     _print_results(results, evaluation.text(results), data, config, screen, has_members=has_members)
@@ -368,30 +371,49 @@ def _nearest(trained: TrainedRun, surrogate: Any, target: str) -> Predict | None
     return lambda arrays: nearest.guess(arrays)[1]
 
 
+def _doubt(
+    trained: TrainedRun, data: _Data, fingerprints: Sequence[int], *, has_members: bool
+) -> Doubt:
+    repeated = trained.warn_of_overlap(fingerprints, is_test=data.is_test)
+    return trained.doubt(repeated, is_test=data.is_test, has_members=has_members)
+
+
 def _evaluate_numbers(
     predict: Predict,
     nearest: Predict | None,
     steps: Iterable[PlacedStep],
+    doubt_of: Callable[[Sequence[int]], Doubt],
     target: str,
     labels: Sequence[str],
     folder: Path,
     screen: Progress,
 ) -> dict[str, Any]:
-    """Score each number of the target by its RMSE in physical units."""
+    """Score each number of the target by its RMSE in physical units.
+
+    `doubt_of` takes the fingerprints of the samples.
+    """
     ways = {"model": predict} | ({"nearest": nearest} if nearest else {})
-    samples = (fetched(step.arrays) for step in steps if step.scored)
-    rows = [[arrays[target], *(guess(arrays) for guess in ways.values())] for arrays in samples]
+    rows, fingerprints = [], []
+    for step in (step for step in steps if step.scored):
+        arrays = fetched(step.arrays)
+        rows.append([arrays[target], *(guess(arrays) for guess in ways.values())])
+        fingerprints.append(step.sample.fingerprint)
+    of_samples = doubt_of(fingerprints)
     truth, *guesses = (
         np.array(rows, np.float64).reshape(len(rows), len(ways) + 1, -1).swapaxes(0, 1)
     )
-    errors = [
-        np.sqrt(np.square(one - truth).mean(axis=0)) for one in (*guesses, truth.mean(axis=0))
-    ]
+    errors = {
+        name: abs(guess - truth)
+        for name, guess in zip([*ways, "mean"], [*guesses, truth.mean(axis=0)], strict=True)
+    }
     rmse = {}
-    for label, (own, *others) in zip(labels, np.transpose(errors).tolist(), strict=False):
-        baselines = dict(zip([*ways, "mean"][1:], others, strict=True))
-        screen.print(verdict(f"RMSE of {label} on {len(rows)} samples", own, baselines, None))
-        rmse[label] = {"model": own, **baselines}
+    for i, label in enumerate(labels):
+        rmse[label] = {name: float(np.sqrt(np.mean(e[:, i] ** 2))) for name, e in errors.items()}
+        baselines = {name: error for name, error in rmse[label].items() if name != "model"}
+        best = min(baselines, key=baselines.__getitem__)
+        doubt = of_samples or doubt_of_errors(errors["model"][:, [i]], errors[best][:, [i]])
+        what = f"RMSE of {label} on {len(rows)} samples"
+        screen.print(verdict(what, rmse[label]["model"], baselines, None, doubt))
     results = {"format": 1, "samples": len(rows), "rmse": rmse}
     folder.mkdir(parents=True)
     write_json(folder / "rmse.json", results)

@@ -23,6 +23,7 @@ from workflow.data.types import Array
 from workflow.data.windows.steps import single_step
 from workflow.errors import CheckpointError, ConfigError
 from workflow.runtime.executor import ActorFuture, Executor, InlineExecutor
+from workflow.scoring.model_verdict import Verdict
 from workflow.system.commands import spelled
 from workflow.system.files import check_new_path
 from workflow.system.process.control_groups import usable_cores
@@ -51,6 +52,7 @@ class ExportOptions:
     inline: bool = False
     trust: str | Sequence[str] = ()
     allow_changed_code: bool = False
+    allow_failing: bool = False
 
     def __post_init__(self) -> None:
         for name, choices in CHOICES.items():
@@ -111,7 +113,8 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
 
     Raises:
         CheckpointError: There is no valid checkpoint, or another user's names untrusted code.
-        ConfigError: The model cannot be exported as requested, or `out` cannot be written.
+        ConfigError: The model fails its validation or cannot be exported as requested, or `out`
+            cannot be written.
     """
     options = options.for_file(check_new_path(out))
     if Path(out).suffix.lower() in PICKLES and options.format != "torchscript":
@@ -133,6 +136,11 @@ def _export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     from learners.inference.checkpoint_contents import contents
 
     checkpoint, arrays, about = contents(place)
+    if not options.allow_failing and (failures := Verdict.of_header(about).failures()):
+        raise ConfigError(
+            f"{checkpoint} has failed its validation. {' '.join(failures)} Train a better model, "
+            f"or export this one with {spelled('--allow-failing')}."
+        )
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
         if options.format != FORMATS[0] or options.compresses or options.part:
             ragged.refuse_collating(model, "Export to ONNX, to TorchScript or with compression")

@@ -22,8 +22,10 @@ from workflow.driver.planning.adapters import build_chain
 from workflow.driver.planning.chain_defaults import build_model
 from workflow.driver.planning.pretrained import with_fields
 from workflow.errors import CheckpointError, ConfigError
+from workflow.ingest.local.trained_chain import with_prescribed
 from workflow.ingest.local.unseen_data import source_config
 from workflow.migrations.stored_text import keep_stored_text
+from workflow.scoring.doubts import Doubt, doubt_of_samples
 from workflow.scoring.fingerprints import overlap_warning
 from workflow.state.checkpoint import (
     FACTS,
@@ -72,6 +74,11 @@ class TrainedRun:
             log.warning("%s", overlap_warning(repeated, len(fingerprints), kind))
         return repeated
 
+    def doubt(self, repeated: int, *, is_test: bool, has_members: bool) -> Doubt:
+        """Return the doubt about scored samples, of which so many were trained on."""
+        are_between = not (is_test or self.config.validation.data or has_members)
+        return doubt_of_samples(are_between=are_between, trained=repeated)
+
     @property
     def folder(self) -> Path:
         """The run folder."""
@@ -112,7 +119,10 @@ class TrainedRun:
 
     @property
     def stages(self) -> tuple[Transform, ...]:
-        return build_chain(self.config, self._records_of_first_stage)
+        chain = build_chain(self.config, self._records_of_first_stage)
+        if not (self.checkpoint / FACTS).exists():
+            return chain
+        return with_prescribed(chain, read_metadata(self.checkpoint)["kept"]["transforms.chain"])
 
     def _records_of_first_stage(self) -> tuple[str, ...]:
         """Return the records that the run's source offered to a function without `records`."""

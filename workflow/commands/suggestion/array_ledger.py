@@ -28,6 +28,7 @@ from workflow.streams.layout_inference.draft import CONSTANT, COORDINATE
 BOTH, INPUTS, TARGETS, WEIGHTS = "Inputs and targets", "Inputs", "Targets", "Weights"
 PARAMETERS, COORDINATES, LEFT_OUT = "Parameters", "Coordinates", "Left out"
 ROLES = BOTH, INPUTS, TARGETS, WEIGHTS, PARAMETERS, COORDINATES, LEFT_OUT
+UNDECLARED = "may be a result; see --prescribed"
 MAX_OWNERS = 8  # of an attribute that is listed for each
 WIDTH = 98  # of a comment, unless one name is longer
 
@@ -85,8 +86,10 @@ def account(source: Inventory, proposal: Proposal) -> dict[str, Entry]:
 
 
 def _why_unused(source: Inventory, parameter: str) -> str:
-    if parameter in source.varying_parameters:
+    if parameter in source.input_parameters:
         return "the model takes no parameters"
+    if parameter in source.varying_parameters:
+        return UNDECLARED
     count, outputs = len(source.parameters.get(parameter, ())), len(source.stamps)
     return CONSTANT if count == outputs else f"in only {count} of {outputs} outputs"
 

@@ -21,6 +21,7 @@ ASSEMBLE = {"use": "transforms.fields:Assemble"}
 BATCH_SIZE = 8
 BATCHES = 4  # per sample
 EVERY = 6  # outputs of particles, of which one is held out
+LAST = 4  # outputs of a single simulation that are never trained on
 LEARNERS = 2  # for particles
 
 

@@ -14,7 +14,7 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import closing, contextmanager, redirect_stdout
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -110,7 +110,7 @@ def names_function(source: Path) -> bool:
 
 
 @contextmanager
-def sampled(use: str) -> Iterator[Inventory]:
+def sampled(use: str, prescribed: Collection[str] = ()) -> Iterator[Inventory]:
     """Run a generator, and yield the inventory of its sample.
 
     Raises:
@@ -120,7 +120,8 @@ def sampled(use: str) -> Iterator[Inventory]:
         file = Path(folder, "sample.bp5")
         with _printing_to_stderr():
             study, has_ended = _first_that_works(_study_of(plugins.with_module_name(use)), file)
-        found = take_inventory(file)
+        found = take_inventory(file, prescribed=prescribed)
+        found.declared = study.centres
         found.recording = replace(found.recording, finished=has_ended)
         found.title = study.use
         found.section = study.section()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -60,7 +60,8 @@ class Inventory:
     `boxes`, `iterations` and `times_s` have one entry per readable iteration. Of a source with an
     `inferred` layout, they cover only the first `MAX_OUTPUTS`, and `stamps` the first `MAX_STAMPS`.
     If the file is only a sample of a generator, `title` names that, `section` is the `source` of
-    its config, and `warnings` say what was assumed for it.
+    its config, and `warnings` say what was assumed for it. `prescribed` are the names that the user
+    has declared as known in advance, and `declared` those that the source itself has.
     """
 
     path: Path
@@ -77,6 +78,9 @@ class Inventory:
     stamps: list[tuple[Stamp, Sequence[str]]] = field(default_factory=list)  # with the records
     arrays: StoredArrays = field(default_factory=StoredArrays)
     parameters: dict[str, list[float]] = field(default_factory=dict)  # as far as `stamps`
+    drifting: set[str] = field(default_factory=set)  # parameters that change within a simulation
+    prescribed: Collection[str] = ()
+    declared: Collection[str] = ()
     title: str = ""
     section: str = ""
     warnings: Sequence[str] = ()
@@ -92,17 +96,35 @@ class Inventory:
         complete = (n for n, values in self.parameters.items() if len(values) == len(self.stamps))
         return sorted(name for name in complete if len(set(self.parameters[name])) > 1)
 
+    @property
+    def input_parameters(self) -> list[str]:
+        """Those that are known before a step. The data cannot tell a setting from a result."""
+        settings = {*self.varying_parameters} & {*self.declared} - self.drifting
+        return sorted(name for name in self.parameters if name in settings or self.prescribes(name))
+
+    @property
+    def is_ensemble(self) -> bool:
+        """Whether it has several simulations."""
+        return any(stamp.member for stamp, _ in self.stamps)
+
+    def prescribes(self, path: str) -> bool:
+        """Return whether the user has named a record or a parameter, with or without its table."""
+        return path in self.prescribed or path.rpartition("/")[2] in self.prescribed
+
     def stamps_with(self, records: Sequence[str]) -> list[Stamp]:
         """Return the steps and times of the outputs that have these records."""
         wanted = set(records)
         return [stamp for stamp, offered in self.stamps if wanted.issubset(offered)]
 
 
-def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
+def take_inventory(
+    source: Path, axes: list[str] | None = None, prescribed: Collection[str] = ()
+) -> Inventory:
     """Scan a file, pattern or folder.
 
     Args:
         axes: The axes of the largest array of a source that is not openPMD; inferred by default.
+        prescribed: See `Inventory`.
 
     Raises:
         ConfigError: The source does not exist, is a live stream, or its layout is ambiguous.
@@ -122,7 +144,8 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
             "data_*.nc, or a folder. Billow reads openPMD, ADIOS2, HDF5, NetCDF, GRIB, Zarr, "
             "NumPy, VTK and OpenFOAM output."
         )
-    inferred = infer_layout(path, engine, axes) if is_openpmd(path, engine) is False else None
+    needs_layout = is_openpmd(path, engine) is False
+    inferred = infer_layout(path, engine, axes, prescribed) if needs_layout else None
     if axes is not None and inferred is None:
         raise ConfigError(f"{source} is openPMD, which names its own axes. Remove --axes.")
     layout = inferred.layout if inferred else None
@@ -134,7 +157,10 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
         recording=recording,
         inferred=inferred,
         arrays=StoredArrays(inferred),
+        prescribed=prescribed,
+        declared=inferred.declared if inferred else (),
     )
+    first_values: dict[tuple[int | None, str], float] = {}
     reader = streams.open_reader(engine, path, name=path.name, follow=False, layout=layout)
     with closing(reader):
         iterations = readable_iterations(reader, found.unreadable)
@@ -142,8 +168,11 @@ def take_inventory(source: Path, axes: list[str] | None = None) -> Inventory:
             if not inferred or len(found.stamps) < MAX_OUTPUTS:
                 _add(found, iteration)
             found.stamps.append((Stamp.of(iteration), iteration.offers()))
+            member = iteration.member.index if iteration.member else None
             for name, value in iteration.parameters.items():
                 found.parameters.setdefault(name, []).append(value)
+                if first_values.setdefault((member, name), value) != value:
+                    found.drifting.add(name)
             iteration.release()
     return found
 

@@ -26,7 +26,8 @@ EXPLAINED = {
     "period": "steps between the outputs of this sample; remove it for another numbering",
     "interval_s": "time between outputs, as in this sample; others are left out",
     "tolerance": "by which intervals may differ, as they do in this sample; 1 allows any",
-    "given": "fields that are inputs, but are not predicted",
+    "given": "fields that are known in advance, and not predicted; see `billow init --prescribed`",
+    "prescribed_mesh": "the model gets the positions at the end of its step",
 }
 MIN_WINDOWS = 2  # that unrolling must leave of a finished source
 FEW_OUTPUTS = 25  # too few to judge by, if more are to come

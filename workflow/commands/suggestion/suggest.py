@@ -8,7 +8,12 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from workflow.commands.suggestion.array_ledger import (
+    COORDINATES,
+    INPUTS,
     LEFT_OUT,
+    PARAMETERS,
+    UNDECLARED,
+    Entry,
     Proposal,
     account,
     beside_particles,
@@ -27,7 +32,7 @@ from workflow.commands.suggestion.inventory import Inventory
 from workflow.commands.suggestion.readers import choose_readers
 from workflow.commands.suggestion.stored_arrays import ATTRIBUTE
 from workflow.commands.suggestion.suggest_declared import suggest_declared_config
-from workflow.commands.suggestion.suggest_fields import STEPS, suggest_field_config
+from workflow.commands.suggestion.suggest_fields import STEPS, last_outputs, suggest_field_config
 from workflow.commands.suggestion.trial import try_config
 from workflow.data.contract.particle_names import (
     POSITION_COMPONENT,
@@ -39,11 +44,16 @@ from workflow.data.types import MOMENTUM, Unit
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
 from workflow.streams.layout_inference.infer import InferredLayout
+from workflow.streams.layout_inference.parameters import DRIFTING
 from workflow.streams.layout_inference.text import layout_lines
 
 MOST_NAMED = 6  # arrays that are left out
 LR = 0.03  # at the first step
 TRIED = "# Tried: "  # starts the comments on the outcome of the trial
+HOW_TO_PRESCRIBE = (
+    "If a value is known in advance, as a coefficient or a forcing is, the model should get it. "
+    "Repeat this command with --prescribed {}, and any further names."
+)
 SOURCE = """\
 source:
   contact: {contact}   # or the .sst contact file of the running simulation
@@ -63,14 +73,32 @@ def suggest_config(source: Inventory, species: str | None = None, stride: int = 
     proposal = _propose(source, species, stride)
     if stride > 1 and not proposal.advances_fields:
         raise ConfigError(f"--stride needs fields that change in time, and {source.name} has none.")
-    outcome = [*try_config(source, proposal.text), *proposal.warnings, *source.warnings]
     entries = account(source, proposal)
+    _require_prescribed(source, entries)
+    outcome = [*try_config(source, proposal.text), *proposal.warnings, *source.warnings]
     unused = [n for n, one in entries.items() if one.role == LEFT_OUT and one.reason != ATTRIBUTE]
     if unused:
         more = f" and {len(unused) - MOST_NAMED} more" if len(unused) > MOST_NAMED else ""
         outcome.append(f"The config leaves out {', '.join(unused[:MOST_NAMED])}{more}.")
+    if undeclared := [name for name in unused if entries[name].reason in (UNDECLARED, DRIFTING)]:
+        outcome.append(HOW_TO_PRESCRIBE.format(undeclared[0].rpartition("/")[2]))
     text = proposal.text + ledger_text(source, entries)
     return text + "\n" + "".join(f"{TRIED}{one_line(line)}\n" for line in outcome)
+
+
+def _require_prescribed(source: Inventory, entries: Mapping[str, Entry]) -> None:
+    """Raise ConfigError for a name of --prescribed that has not become an input."""
+    inputs = []
+    for name, entry in entries.items():
+        array = source.arrays.by_name[name]
+        if entry.role in (INPUTS, PARAMETERS, COORDINATES):
+            inputs += [array.record, array.parameter]
+    for name in source.prescribed:
+        if not any(f"/{name}/" in f"/{path}/" for path in inputs):
+            raise ConfigError(
+                f"--prescribed: '{name}' is no number, field or position of {source.name} that "
+                "the model can take as an input. `billow inspect` lists their names."
+            )
 
 
 def _propose(source: Inventory, species: str | None, stride: int) -> Proposal:
@@ -111,7 +139,7 @@ def _propose(source: Inventory, species: str | None, stride: int) -> Proposal:
     batch_size = min(BATCH_SIZE, max(2, iterations // 2))
     batches = math.ceil(STEPS / samples)
     training = Training(
-        validation={"every": min(EVERY, max(2, len(source.boxes)))},
+        validation={"every": min(EVERY, max(2, len(source.boxes))), **last_outputs(source)},
         batch_size=batch_size,
         is_batch_lowered=batch_size < BATCH_SIZE,
         fitted_batches=batches if batches > BATCHES else None,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import Any
 
-from workflow.commands.suggestion.array_ledger import Proposal
+from workflow.commands.suggestion.array_ledger import UNDECLARED, Proposal
 from workflow.commands.suggestion.config_text import ASSEMBLE, BATCH_SIZE, render
 from workflow.commands.suggestion.domain_settings import DomainSettings, domain_settings
 from workflow.commands.suggestion.inventory import Inventory
@@ -16,6 +16,7 @@ from workflow.commands.suggestion.suggest_fields import (
     PATCH_STEPS,
     STEPS,
     fit_to_windows,
+    last_outputs,
     parameters_stage,
     storage_settings,
     training_settings,
@@ -25,6 +26,7 @@ from workflow.data.windows.steps import PRESCRIBED
 from workflow.driver.planning.recipe import UNROLL
 from workflow.errors import ConfigError
 from workflow.streams.files.foreign import RECIPE
+from workflow.streams.layouts.spec import PLACEHOLDER, ArraySpec
 
 MAX_EDGES = 2**20  # in all steps of a batch; a gradient needs about 2 kB for each
 SEEDS = 1024
@@ -32,6 +34,10 @@ CROP = "transforms.fields:Crop"  # which gives staggered fields one grid
 # Settings for a mesh that needs seeds.
 LARGE_VALIDATION = {"windows": 2, "max_samples": 2, "evaluate_every": 200}
 LARGE_RESERVOIR = 64
+MOVING_MESH = (
+    "The mesh moves, and the model gets its positions before each step. If the motion is known in "
+    "advance, repeat this command with --prescribed position."
+)
 
 Stage = dict[str, Any]
 
@@ -59,8 +65,10 @@ def suggest_declared_config(
         }
     if source.inferred.targets:
         return _steady_config(source, section, mesh)
-    given = [name for name, spec in specs.items() if spec.static and name in seen.shapes]
-    predicted = [name for name, spec in specs.items() if not spec.static and name in seen.shapes]
+    undeclared = [name for name, spec in specs.items() if _may_be_result(source, name, spec)]
+    used = [name for name in specs if name in seen.shapes and name not in undeclared]
+    given = [name for name in used if specs[name].static or source.prescribes(name)]
+    predicted = [name for name in used if name not in given]
     steady = max(seen.outputs.values()) == 1 and source.recording.finished
     if mesh is not None and not predicted:
         raise ConfigError(
@@ -76,7 +84,7 @@ def suggest_declared_config(
             f"{source.path} has {'only one output' if steady else 'no values that change'}. "
             "Predicting the next output needs at least two that differ."
         )
-    varying = [*source.varying_parameters]
+    varying = source.input_parameters
     chain: list[Stage] = [{"use": NEXT_STEP, "records": predicted}]
     prescribed = {k: patches for k, patches in source.inferred.prescribed.items() if k in predicted}
     chain[0] |= {"given": given + [PRESCRIBED] * bool(prescribed)} if given else {}
@@ -88,6 +96,8 @@ def suggest_declared_config(
     obstacle = "" if fits else "the mesh is too large"
     if f"{mesh}/position" in seen.changed:
         obstacle = "the mesh moves"
+    if mesh is not None and source.prescribes(f"{mesh}/position"):
+        chain[0]["prescribed_mesh"] = True
     pairing = (
         {"history": 0}
         if steady
@@ -124,6 +134,7 @@ def suggest_declared_config(
         chain.insert(0, ASSEMBLE)
     training.is_batch_lowered = batch_size < BATCH_SIZE
     training.validation |= LARGE_VALIDATION if has_seeds else {}
+    training.validation |= last_outputs(source)
     if not steady:
         fit_to_windows(training, source, predicted, pairing, obstacle)
     values = _frame_values(source, predicted + given if steady else predicted, varying)
@@ -140,7 +151,28 @@ def suggest_declared_config(
         steady=steady,
         steps_after_end=PATCH_STEPS[len(grid)] if is_large(grid) else steps,
     )
-    return Proposal(text, warnings=domain.warnings, advances_fields=not steady)
+    warnings = [*domain.warnings]
+    if f"{mesh}/position" in seen.changed and not source.prescribes(f"{mesh}/position"):
+        warnings.append(MOVING_MESH)
+    reasons = dict.fromkeys(undeclared, UNDECLARED)
+    return Proposal(text, reasons, warnings, advances_fields=not steady)
+
+
+def _may_be_result(source: Inventory, record: str, spec: ArraySpec) -> bool:
+    """Return whether a field belongs to one simulation, and to none of its outputs.
+
+    Its final state is stored in the same way as its coefficients.
+    """
+    assert source.inferred is not None
+    layout = source.inferred.layout
+    if record in source.declared or source.prescribes(record):
+        return False
+    is_timeless = any(map(_has_time, layout.arrays())) and not _has_time(spec)
+    return is_timeless and record in source.inferred.changes.individual
+
+
+def _has_time(spec: ArraySpec) -> bool:
+    return "time" in spec.axes or bool({"step", "time"} & {*PLACEHOLDER.findall(spec.array)})
 
 
 def _graph_network(source: Inventory, mesh: str, sizes: dict[str, int]) -> Stage:
@@ -168,7 +200,7 @@ def _steady_config(source: Inventory, section: str, mesh: str | None) -> Proposa
     seen, results = source.inferred.changes, source.inferred.targets
     inputs = [n for n in seen.shapes if n not in results and not n.startswith(f"{mesh}_edges/")]
     fields = [name for name in results if name in seen.shapes]
-    names = [name for name in source.varying_parameters if name not in results]
+    names = [name for name in source.input_parameters if name not in results]
     if len(seen.outputs) < 2 or not inputs or not (fields or mesh):
         raise ConfigError(f"{source.path} needs several designs, each with inputs and results.")
     chain: list[Stage] = [{"use": "transforms.fields:Channels", "records": inputs, "name": "input"}]

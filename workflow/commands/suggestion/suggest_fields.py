@@ -14,6 +14,7 @@ from workflow.commands.suggestion.config_text import (
     ASSEMBLE,
     BATCH_SIZE,
     BATCHES,
+    LAST,
     Storage,
     Training,
     render,
@@ -64,6 +65,7 @@ def suggest_field_config(source: Inventory, section: str, stride: int = 1) -> Pr
         ConfigError: There is no such mesh, or only one output of it.
     """
     channels, static, grid, numbers = _survey(source)
+    static |= {name: channels.pop(name) for name in [*channels] if source.prescribes(name)}
     if not channels:
         raise ConfigError(
             f"{source.name} has no particles and no mesh on a grid (meshes: "
@@ -80,13 +82,14 @@ def suggest_field_config(source: Inventory, section: str, stride: int = 1) -> Pr
     options = {key: value for key, value in {"given": [*static], **pairing}.items() if value}
     shape = (count, *grid)
     domain = domain_settings(source, [], records, shape=shape, given=[*static], stride=stride)
-    parameters = source.varying_parameters + [INTERVAL] * takes_interval(pairing)
+    parameters = source.input_parameters + [INTERVAL] * takes_interval(pairing)
     training = training_settings(domain.travel, BATCH_SIZE, domain.axes if source.axes else None)
     stages = [ASSEMBLE] if source.axes and not training.parts else []  # a histogram has no boxes
     chain: list[dict[str, Any]] = [*stages, {"use": NEXT_STEP, "records": records, **options}]
     if parameters:
         chain.append(parameters_stage(parameters))
     training.has_stall_budget = not source.section  # those simulations run only for the training
+    training.validation |= last_outputs(source)
     fit_to_windows(training, source, records, pairing)
     frame_values = math.prod(grid) * (count + len(parameters))
     extra = sum(static.values()) + len(parameters)
@@ -114,6 +117,11 @@ def _why_unused(source: Inventory, mesh: str, predicted: Sequence[str]) -> str:
     if count < outputs:
         return f"in only {count} of {outputs} outputs"
     return f"not on the grid of {predicted[0]}"
+
+
+def last_outputs(source: Inventory) -> dict[str, int]:
+    """Return the key of `validation` that a single simulation needs for a verdict."""
+    return {} if source.is_ensemble else {"last": LAST}
 
 
 def parameters_stage(names: list[str]) -> dict[str, Any]:
@@ -166,7 +174,7 @@ def fit_to_windows(
     if not training.patch and 2 * samples < training.batch_size:  # half of it starts training
         training.batch_size = 2 * samples
         training.is_batch_lowered = True
-    if any(stamp.member for stamp, _ in source.stamps):  # short members have far fewer windows
+    if source.is_ensemble:  # short members have far fewer windows
         single = count_samples(source, records, pairing | {"unroll": 1})
         if single >= 1.5 * samples:
             training.fitted_batches = round(training.batches * single / samples)

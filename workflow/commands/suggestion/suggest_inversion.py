@@ -18,6 +18,7 @@ from workflow.commands.suggestion.array_ledger import (
 )
 from workflow.commands.suggestion.inventory import Inventory
 from workflow.commands.suggestion.readers import choose_readers
+from workflow.commands.suggestion.suggest_fields import last_outputs
 from workflow.config.examples import example_text
 from workflow.config.yaml import load_yaml
 from workflow.data.contract.comparison import is_same_direction
@@ -136,6 +137,7 @@ def suggest_inversion_config(
     recipe["learners"]["count"] = 1
     validation = recipe["validation"]
     validation["every"] = min(validation["every"], max(2, len(common)))
+    validation |= last_outputs(particles)
     readers, per_reader = choose_readers(ranks, max(particles.species[species].counts))
     samples = (readers * per_reader or ranks) * len(common)
     replay = recipe["replay"]

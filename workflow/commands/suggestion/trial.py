@@ -26,14 +26,14 @@ TILES = 4  # of each
 
 
 def count_windows(
-    next_step: Mapping[str, Any], stamps: Sequence[Stamp], every: int | None = None
+    next_step: Mapping[str, Any], stamps: Sequence[Stamp], every: int | None = None, last: int = 0
 ) -> Counts:
     """Return what a `NextStep` makes of outputs that have all its records."""
     stage = plugins.build(dict(next_step), "init")
     validation = ValidationConfig()
     has_members = any(stamp.member for stamp in stamps)  # these are held out whole
     default = validation.every if has_members else stage.defaults([stage])["validation.every"]
-    counter = SampleCounter([stage], every or default, validation.windows)
+    counter = SampleCounter([stage], every or default, validation.windows, last=last)
     with without_window_warnings():
         for stamp in stamps:
             counter.add(stamp, stage.needs())
@@ -53,7 +53,9 @@ def try_config(source: Inventory, text: str) -> list[str]:
         if spec["use"].endswith(":NextStep"):
             validation = config.validation
             every = validation.every if "every" in validation.model_fields_set else None
-            counts = count_windows(spec, source.stamps_with(spec["records"]), every)
+            counts = count_windows(
+                spec, source.stamps_with(spec["records"]), every, validation.last
+            )
             _require_samples(source, counts)
             first = "the first " if len(source.stamps) < len(source.recording.iterations) else ""
             lines.append(

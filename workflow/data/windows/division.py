@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from workflow.data.types import Array, Box, FieldSummary, Frame, Member
 from workflow.data.windows.period import Instant
+from workflow.data.windows.steps import POSITIONS
 
 MIN_FILL = 999.0  # a smaller fill value could be the data of another field
 
@@ -31,6 +32,14 @@ class Output(NamedTuple):
     interval: Instant | None  # since the previous output
     values: Array  # the predicted fields, (channels, *grid)
     given: tuple[Array, ...] = ()  # one (channels, *grid) per given record
+    positions: Array | None = None  # of a mesh whose motion is not prescribed
+
+    def arrays(self) -> dict[int | str, Array]:
+        """Return the values under 0, followed by the given fields, and any "positions"."""
+        arrays: dict[int | str, Array] = dict(enumerate((self.values, *self.given)))
+        if self.positions is not None:
+            arrays[POSITIONS] = self.positions
+        return arrays
 
 
 class GivenField(NamedTuple):
@@ -62,7 +71,7 @@ class Tracks(NamedTuple):
     def arrays(self) -> list[Array]:
         """Return the values of all outputs and given fields."""
         outputs = (output for track in self.outputs.values() for output in track)
-        arrays = [array for output in outputs for array in (output.values, *output.given)]
+        arrays = [array for output in outputs for array in output.arrays().values()]
         return arrays + [field.values for field in self.given.values()]
 
     def mapped(self, change: Callable[[Array], Array]) -> Tracks:
@@ -70,7 +79,9 @@ class Tracks(NamedTuple):
 
         def changed(output: Output) -> Output:
             return output._replace(
-                values=change(output.values), given=(*map(change, output.given),)
+                values=change(output.values),
+                given=(*map(change, output.given),),
+                positions=None if output.positions is None else change(output.positions),
             )
 
         return Tracks(

@@ -26,13 +26,15 @@ from workflow.data.windows.division import (
 )
 from workflow.data.windows.growth import GrowthMonitor
 from workflow.data.windows.period import Instant, ModelStep, instant_of
+from workflow.data.windows.steps import POSITIONS
 from workflow.errors import CheckpointError, ConfigError
 from workflow.migrations.time_windows import current_time_windows
 
 log = logging.getLogger(__name__)
 
-# 2 adds the description, given fields, parameters and amplitudes, and 3 the corners of meshes.
-FORMAT = 3
+# 2 adds the description, given fields, parameters and amplitudes, 3 the corners of meshes, and 4
+# their positions.
+FORMAT = 4
 STACKED = "window:"  # starts the arrays of a frame that was stacked for its window
 NOW = f"{STACKED}now"  # its predicted fields
 GIVEN = f"{STACKED}given"  # followed by "/<record>"
@@ -68,6 +70,7 @@ class TimeWindows:
         given: Records that are not predicted. One that has never changed is kept for the outputs
             that lack it.
         step: Decides which outputs are consecutive.
+        prescribed_mesh: Whether the motion of a mesh is known. If not, outputs keep its positions.
 
     Attributes:
         held_out: Whether the frames now being added are for validation. Such frames appear only in
@@ -87,12 +90,14 @@ class TimeWindows:
         history: int | None = None,
         given: Sequence[str] = (),
         step: ModelStep = ModelStep(),  # noqa: B008
+        prescribed_mesh: bool = False,
     ) -> None:
         self.length = length
         self.validation_length = validation_length or length
         self.history = length - 1 if history is None else history
         self.stride = stride
         self.step = step
+        self.prescribed_mesh = prescribed_mesh
         self._given = tuple(given)
         self.held_out = False
         self.no_masks = ""
@@ -107,6 +112,11 @@ class TimeWindows:
         self._ranges: dict[str, tuple[float, float]] = {}  # of each component's accepted values
         self._delivered = False  # whether any window was returned
         self._warned: set[str] = set()  # shared with snapshots
+
+    @property
+    def span(self) -> int:
+        """The outputs that precede the last one of a training window."""
+        return (self.length - 1) * self.stride
 
     @property
     def extremes(self) -> Mapping[str, tuple[float, float]]:
@@ -167,6 +177,9 @@ class TimeWindows:
                 self._interrupt(place)
                 return _dropped(frame, field, "defect")
             arrays.append(field)
+        positions = frame.arrays.get(POSITIONS) if self.history else None
+        if positions is not None and not self.prescribed_mesh:
+            now = now._replace(positions=positions)
         return self._window(place, now._replace(values=values, given=tuple(arrays)), frame)
 
     def _window(self, place: Place, now: Output, frame: Frame) -> list[Output] | Dropped:
@@ -495,12 +508,12 @@ class TimeWindows:
     def state(self) -> dict[str, Array]:
         """Return "about" (JSON bytes) and the arrays, without those that were lost.
 
-        They are "data/<track>/<output>/<0, then the given fields>" and "given/<index>".
+        They are "data/<track>/<output>/<key of `Output.arrays`>" and "given/<index>".
         """
         tracks = {
             place: track
             for place, track in self._tracks.items()
-            if stored.is_intact(a for output in track for a in (output.values, *output.given))
+            if stored.is_intact(a for output in track for a in output.arrays().values())
         }
         kept = {key: field for key, field in self._kept.items() if stored.is_intact([field.values])}
         about = {
@@ -521,7 +534,7 @@ class TimeWindows:
                 f"data/{i}/{j}/{k}": array
                 for i, track in enumerate(tracks.values())
                 for j, output in enumerate(track)
-                for k, array in enumerate((output.values, *output.given))
+                for k, array in output.arrays().items()
             },
         }
 
@@ -561,7 +574,8 @@ def _read_track(track: Any, state: Mapping[str, Array], name: str) -> tuple[Outp
     for j, (at, corner, held_out, number, parameters, interval, given) in enumerate(track):
         values, *extras = (state[f"{name}/{j}/{k}"] for k in range(1 + given))
         facts = Instant(*at), corner, held_out, number, parameters, interval and Instant(*interval)
-        outputs.append(Output(*facts, values, tuple(extras)))
+        positions = state.get(f"{name}/{j}/{POSITIONS}")
+        outputs.append(Output(*facts, values, tuple(extras), positions))
     return tuple(outputs)
 
 

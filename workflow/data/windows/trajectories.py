@@ -16,7 +16,7 @@ from workflow.data.arrays.stored import fetched
 from workflow.data.types import Array, Sample
 from workflow.data.windows.period import ANY_INTERVAL, Instant, ModelStep
 from workflow.data.windows.rollout import Rollout, latest_frame
-from workflow.data.windows.steps import INPUT, TARGET, count_steps, single_step
+from workflow.data.windows.steps import INPUT, POSITIONS, TARGET, count_steps, single_step
 
 Arrays = Mapping[str, Array]
 Predict = Callable[[Arrays], Array]  # from the inputs of one sample to its target
@@ -34,6 +34,7 @@ class Spacing:
         history: The number of input frames.
         apart: Each sample is a trajectory of its own, as a random patch is.
         unforced: The inputs between two samples are known, because only the time changes.
+        prescribed_mesh: The motion of a mesh is known in advance.
     """
 
     step: ModelStep | None = None
@@ -41,6 +42,7 @@ class Spacing:
     history: int = 0
     apart: bool = False
     unforced: bool = False
+    prescribed_mesh: bool = False
 
 
 class PlacedStep(NamedTuple):
@@ -62,7 +64,11 @@ def place_of(sample: Sample) -> tuple[Hashable, int, tuple[int, ...]]:
 
 
 def place_steps(samples: Iterable[Sample], spacing: Spacing) -> Iterator[PlacedStep]:
-    """Number the steps of each member and box. An irregular interval starts a new trajectory."""
+    """Number the steps of each member and box.
+
+    An irregular interval starts a new trajectory. So does a motion of the mesh that is not
+    prescribed, because a rollout cannot know it.
+    """
     latest: dict[Hashable, tuple[Sample, int, int]] = {}  # sample, first iteration, output
     reached: dict[Hashable, int] = {}
     stride, history = spacing.stride, spacing.history
@@ -71,7 +77,8 @@ def place_steps(samples: Iterable[Sample], spacing: Spacing) -> Iterator[PlacedS
         first, output = sample.iteration, 0
         if key in latest and not spacing.apart:
             before, start, position = latest[key]
-            if outputs := outputs_between(before, sample, spacing):
+            outputs = outputs_between(before, sample, spacing)
+            if outputs and (spacing.prescribed_mesh or not _has_moved(before, sample)):
                 first, output = start, position + outputs
         latest[key] = sample, first, output
         trajectory, steps = (key, first, output % stride), count_steps(sample.arrays, history)
@@ -82,6 +89,12 @@ def place_steps(samples: Iterable[Sample], spacing: Spacing) -> Iterator[PlacedS
                 unseen = sample.member is not None or is_last
                 arrays = single_step(sample.arrays, history, i)
                 yield PlacedStep(arrays, key[0], trajectory, position, unseen, sample, is_last)
+
+
+def _has_moved(earlier: Sample, later: Sample) -> bool:
+    if POSITIONS not in later.arrays:
+        return False
+    return not np.array_equal(earlier.arrays[POSITIONS], later.arrays[POSITIONS])
 
 
 def outputs_between(earlier: Sample, later: Sample, spacing: Spacing) -> int:

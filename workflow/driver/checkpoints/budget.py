@@ -33,7 +33,12 @@ from workflow.system.prefixes import under
 EVENTS = ("checkpoint/written", "checkpoint/weights")  # whose "total_bytes" count up
 LEAST_BYTES = 2**13  # of a sample's array that can be left out
 # The prefixes of stacked samples. The longer they will be needed, the earlier they are saved.
-SAMPLES = (r"held_out/data/", r"replay/\d+/data/", r"held_out/whole/data/", r"batches/.*/data/")
+SAMPLES = (
+    r"held_out/(?:last/)?data/",
+    r"replay/\d+/data/",
+    r"held_out/(?:last/)?whole/data/",
+    r"batches/.*/data/",
+)
 
 
 class CheckpointBudget:

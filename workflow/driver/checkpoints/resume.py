@@ -653,7 +653,7 @@ def count_missed_iterations(driver: DriverContext, in_flight: InFlight) -> None:
     """
     entries = driver.ledger.entries
     earlier = {stream for stream, _, _ in entries.counted()} - {in_flight.stream}
-    dealt = {it.number for it in (*in_flight.ready, *in_flight.pending())}
+    dealt = {it.number for it in (*in_flight.ready, *in_flight.waiting, *in_flight.pending())}
     # Include iterations that were already dropped.
     first = min(dealt.union(entries.iterations(in_flight.stream).tolist()))
     if earlier:

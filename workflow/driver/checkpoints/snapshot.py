@@ -195,7 +195,7 @@ class SnapshotWriter[Snapshot: DataSnapshot](ABC):
         step = self._data.training.steps
         replay = self._feed.snapshot_for(step) or self._take_replay(step)
         try:
-            self._data.validator.windows.fetch_new(self._executor, self._feed.held_out)
+            self._data.validator.fetch_new(self._executor, self._feed.held_out)
             data = DataSnapshot(
                 step=step,
                 replay=replay.servers,

@@ -212,7 +212,7 @@ def _sample_rows(plan: Plan, measured: int | None, patch: int) -> list[EstimateR
         )
     validation = _validation_samples(plan)
     is_cut = plan.cut is not None and 0 < patch < sample
-    prefetched = config.transforms.prefetch
+    prefetched = config.transforms.prefetch + config.validation.last_outputs
     new_bytes = sample // _sharing(plan) if _is_by_reference(plan, sample) else sample
     return [
         *rows,
@@ -223,7 +223,7 @@ def _sample_rows(plan: Plan, measured: int | None, patch: int) -> list[EstimateR
         ),
         EstimateRow(
             where="samples in flight",
-            what=f"of {prefetched} outputs (transforms.prefetch)",
+            what=f"of {prefetched} outputs (transforms.prefetch, validation.last)",
             size=_times(prefetched * new_bytes, plan.boxes_read),
         ),
     ]
@@ -356,7 +356,8 @@ def estimate_peak(plan: Plan, sizes: Sizes, *, iterations: int | None) -> Peak |
             recent = config.parts * (plan.shard_capacity - config.replay.reservoir)
             kept -= max(0, recent - boxes) * sample * (1 - 1 / sharing)
         kept += whole_bytes
-        in_flight = (config.transforms.prefetch + 1) * new_per_iteration
+        waiting = config.transforms.prefetch + config.validation.last_outputs
+        in_flight = (waiting + 1) * new_per_iteration
         if windows:  # the frames of windows that are not complete yet
             in_flight += (windows.length - 1) * windows.stride * read_per_iteration
         frames = min(kept + in_flight, all_frames) + (config.transforms.prefetch + 1) * mesh

@@ -10,6 +10,7 @@ from workflow.data import plugins
 from workflow.driver.planning.chain_defaults import build_model
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.pretrained import adapt_to_pretrained, with_fields
+from workflow.ingest.local.trained_chain import with_prescribed
 
 OWN_SCALE, STRIDED = "validation.own_scale", "validation.strided"  # keys of the fixed settings
 DERIVED_FIELDS = {"inner_changes": False, "keep_statistics": False, "network_seed": None}
@@ -32,6 +33,7 @@ def with_earlier_choices(plan: Plan, kept: Mapping[str, Any]) -> Plan:
     return replace(
         plan,
         config=config,
+        chain=with_prescribed(plan.chain, kept["transforms.chain"]),
         model=with_fields(plan.model, **fields),
         scores_on_own_scale=kept.get(OWN_SCALE, True),
         holds_out_strided=kept.get(STRIDED, False),

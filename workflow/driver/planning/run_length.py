@@ -119,7 +119,11 @@ class _Tally:
     def __init__(self, config: Config, chain: Sequence[Transform]) -> None:
         every = 0 if config.validation.data else config.validation.every
         self.counter = SampleCounter(
-            chain, every, config.validation.windows, is_ensemble=config.source.ensemble is not None
+            chain,
+            every,
+            config.validation.windows,
+            last=config.validation.last_outputs,
+            is_ensemble=config.source.ensemble is not None,
         )
         self.pacing = make_pacing(config)
         self.samples = 0

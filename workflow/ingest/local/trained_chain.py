@@ -5,11 +5,12 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
-from transforms.fields import Crop, Parameters, Patch
+from transforms.fields import Crop, NextStep, Parameters, Patch
 from workflow.data.abilities import transform_abilities as abilities
 from workflow.data.abilities.model_abilities import given_fields
 from workflow.data.abilities.transform_abilities import (
@@ -22,7 +23,7 @@ from workflow.data.abilities.transform_abilities import (
     taken_arrays,
 )
 from workflow.data.contract import DataContract
-from workflow.data.plugins import Call
+from workflow.data.plugins import Call, path_of
 from workflow.data.protocols import Transform
 from workflow.data.types import Dropped, Frame
 from workflow.data.windows import TimeWindows
@@ -47,6 +48,22 @@ def for_trained_model(chain: Sequence[Transform]) -> tuple[Transform, ...]:
         elif not augments:
             stages.append(stage)
     return chains.with_field_check(stages)
+
+
+def with_prescribed(
+    chain: Sequence[Transform], kept: Sequence[Mapping[str, Any]]
+) -> tuple[Transform, ...]:
+    """Let a config's transforms prescribe what the `kept` ones of its checkpoint do."""
+    stored = {spec["use"]: spec for spec in kept}
+    stages = []
+    for stage in chain:
+        spec = stored.get(path_of(type(stage)), {})
+        if isinstance(stage, NextStep) and spec.get("prescribed_mesh"):
+            stage = replace(stage, prescribed_mesh=True)
+        if isinstance(stage, Parameters) and stage.names is None and spec.get("names"):
+            stage = replace(stage, names=tuple(spec["names"]))
+        stages.append(stage)
+    return tuple(stages)
 
 
 def learns_whole_domain(chain: Sequence[Transform], augment: Sequence[Mapping[str, Any]]) -> bool:
@@ -82,6 +99,7 @@ def sample_spacing(
         history=windows.history,
         apart=augments or may_augment(chain),
         unforced=_is_unforced(chain, windows, source),
+        prescribed_mesh=windows.prescribed_mesh,
     )
 
 

@@ -90,6 +90,7 @@ class IngestCoordinator:
         silence_s: Time without progress after which the stream counts as stalled.
         shards: The replay shards, or their number if each has its own server.
         held_out_every, held_out_windows: See `HeldOutSelector`.
+        held_out_last: See `NewestOutputs`.
         open_deadline_s: Timeout for opening the stream.
         describe_producer: Returns the producer's status, for error messages.
         secondary_streams: The streams to join with the main stream.
@@ -136,6 +137,7 @@ class IngestCoordinator:
         backlog: bool = False,
         choice: BoxChoice | None = None,
         held_out_windows: int | None = None,
+        held_out_last: int = 0,
     ) -> None:
         self._executor = driver.executor
         self._dispatcher = driver.dispatcher
@@ -162,6 +164,7 @@ class IngestCoordinator:
             shards=groups,
             held_out_every=held_out_every,
             held_out_windows=held_out_windows,
+            held_out_last=held_out_last,
             foreign=foreign,
             joins_streams=bool(secondary_streams),
             ordered=ordered,
@@ -301,7 +304,7 @@ class IngestCoordinator:
 
     def over(self) -> bool:
         """Return whether the stream has ended or broken and no iteration is in flight."""
-        return self.status.over() and not len(self.in_flight)
+        return self.status.over() and not (len(self.in_flight) or self.in_flight.waiting)
 
     def _nothing_left(self) -> bool:
         """Return whether the producer has exited and its unread data is gone with it."""
@@ -650,6 +653,8 @@ class IngestCoordinator:
     def watch(self) -> None:
         """Notice a stall, and readers that came too late for the stream."""
         self.stream_join.watch()
+        if self.status.over() and not len(self.in_flight):
+            self.in_flight.hold_out_last()
         requesting = readers.any_requesting(self.readers.values(), begun=self.in_flight.begun)
         self.status.check_stall(
             asked=requesting,

@@ -36,7 +36,7 @@ from workflow.ingest.assumption_check import AssumptionCheck
 from workflow.ingest.box_choice import MEASURED, BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.descriptors import SketchHistory
-from workflow.ingest.holding_out import HeldOutSelector
+from workflow.ingest.holding_out import HeldOutSelector, NewestOutputs
 from workflow.ingest.messages import (
     IterationInfo,
     Pack,
@@ -97,6 +97,7 @@ class InFlight:
         transforms: The prefetch limit, and the limit of boxes per actor.
         shards: The replay shards, or their number if each has its own server.
         held_out_every, held_out_windows: See `HeldOutSelector`.
+        held_out_last: See `NewestOutputs`.
         foreign: Whether the writer was started outside this run; see `ArrivalOrder`.
         joins_streams: Whether boxes need records from secondary streams.
         ordered: The stages from the time window on, if the chain has one.
@@ -111,6 +112,7 @@ class InFlight:
     Attributes:
         groups: Who receives each of a reader's lists: a replay server, or a holder of windows.
         ready: The finished iterations, oldest first, until replay takes them.
+        waiting: The finished iterations after those, which may be the last ones.
         reads_one_file: Whether the source is a single file, which its writer may replace.
         begun: Whether any iteration of the current stream was assigned.
         newest: The number of the last one that was, or -1.
@@ -135,6 +137,7 @@ class InFlight:
         shards: int | partition.ShardGroups,
         held_out_every: int,
         held_out_windows: int | None = None,
+        held_out_last: int = 0,
         foreign: bool = False,
         joins_streams: bool = False,
         ordered: OrderedStages | None = None,
@@ -178,6 +181,8 @@ class InFlight:
         self.outcomes = OutcomeLog(ledger, journal)
         self._pending: dict[int, InFlightIteration] = {}
         self.ready: deque[InFlightIteration] = deque()
+        filling = ordered.windows.span if ordered else 0
+        self.waiting = NewestOutputs[InFlightIteration](held_out_last, filling)
         self.records: tuple[str, ...] = ()
         self.iterations = 0
         self.earlier = 0
@@ -399,7 +404,9 @@ class InFlight:
 
     def choose_held_out(self, iteration: InFlightIteration) -> None:
         """Decide if an iteration is for validation. Call this once, if it will yield samples."""
-        iteration.held_out = self._held_out.choose(iteration.number, iteration.member)
+        member = iteration.member
+        iteration.visited_before = None if member else self._held_out.visited
+        iteration.held_out = self._held_out.choose(iteration.number, member, iteration.time_s)
 
     def _next_ordinal(self) -> int:
         """Count the usable outputs, or all if a join shows only later which of them are."""
@@ -650,7 +657,25 @@ class InFlight:
                 del self._fingerprints[next(iter(self._fingerprints))]
             self.outcomes.count_bytes(iteration.bytes, iteration.number, self.stream)
             if not iteration.unmatched:
-                self.ready.append(iteration)
+                count = 0 if iteration.member else self.waiting.count_at(iteration.ordinal)
+                has_samples = bool(iteration.made)
+                self.ready += self.waiting.exchange(iteration, count, has_samples=has_samples)
+
+    def hold_out_last(self) -> None:
+        """Make the waiting iterations ready for validation, because no later one will come."""
+        for iteration in self.waiting.take_all():
+            iteration.is_last = True
+            self.ready.append(iteration)
+
+    def untrained(self) -> list[InFlightIteration]:
+        """Return the iterations that would be the last, for a run that stops before its stream.
+
+        They do not depend on how far the stream has been read ahead.
+        """
+        coming = [one for one in (*self.ready, *self.waiting) if one.made]
+        if not coming or coming[0].member:
+            return []
+        return coming[: self.waiting.count_at(coming[0].ordinal - 1)]
 
     def _complete(self, iteration: InFlightIteration, *, may_move: bool) -> None:
         """Complete the samples of an iteration that was read, and then move their frames.
@@ -690,7 +715,10 @@ class InFlight:
         if iteration.member is not None or iteration.held_out is None:
             return
         regime = iteration.regime = iteration.descriptors and iteration.descriptors.regime()
-        held_out = self._held_out.confirm(iteration.number, regime.octave if regime else None)
+        if iteration.is_repeated:
+            return
+        octave = regime.octave if regime else None
+        held_out = self._held_out.confirm(iteration.number, octave, iteration.time_s)
         if held_out and not iteration.held_out:
             iteration.held_out = True
             self._journal.write(
@@ -736,7 +764,7 @@ class InFlight:
 
         A resume rereads what follows.
         """
-        finished = [*inserted, *self.ready]
+        finished = [*inserted, *self.ready, *self.waiting]
         ahead = [*finished, *self.pending()]  # of replay
         stream = self.stream
         after = self._highest
@@ -745,6 +773,7 @@ class InFlight:
             after = ahead[0].highest_before
         to_reread = [iteration.number for iteration in ahead if iteration.stream == stream]
         chosen = sum(iteration.held_out is not None and not iteration.member for iteration in ahead)
+        visited = next((one.visited_before for one in ahead if one.visited_before), None)
         covered = [n for n in self._fingerprints if n <= after and n not in to_reread]
         last = max(covered, default=None) if stream == self.stream else None
         return {
@@ -754,7 +783,7 @@ class InFlight:
             "ahead": to_reread,
             "recent": [number for number in self._recent if number not in to_reread],
             "iterations": self.earlier + self.iterations - len(ahead),
-            "held_out": self._held_out.state(ahead=chosen),
+            "held_out": self._held_out.state(ahead=chosen, visited=visited),
             "bytes_ahead": vars(sum((iteration.bytes for iteration in finished), ByteCounts())),
             "read_s": self.read_s,
             "compute_s": self.compute_s,
@@ -767,7 +796,7 @@ class InFlight:
 
     def ordered_state(self) -> Callable[[], Mapping[str, Array]]:
         """Return a function that gives the state that goes with the present `position`."""
-        first = next(iter([*self.ready, *self.pending()]), None)
+        first = next(iter([*self.ready, *self.waiting, *self.pending()]), None)
         history = (first and first.history_before) or self._history
         windows: Callable[[], Mapping[str, Array]] = dict
         if self.ordered is not None:
@@ -824,5 +853,6 @@ class InFlight:
             self.ordered.windows.forget_outputs()
         if rereads:
             self.earlier = 0
+            self._held_out.forget_times()
         else:
             self._held_out.start_again()

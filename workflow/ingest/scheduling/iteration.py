@@ -13,6 +13,7 @@ from workflow.data.types import Box, Key, Member
 from workflow.data.windows.division import Outline
 from workflow.ingest.assumptions import Evidence
 from workflow.ingest.descriptors import Descriptors, Regime, SketchHistory
+from workflow.ingest.holding_out import VisitedTimes
 from workflow.ingest.messages import Pack, TransformRequest, TransformResult
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.sample_table import SampleTable, boxes_in
@@ -45,6 +46,8 @@ class InFlightIteration:
     shards: Mapping[int, int]  # box index -> replay shard
     bytes: ByteCounts  # running totals
     held_out: bool | None = None  # None until the secondary streams are matched
+    visited_before: VisitedTimes | None = None  # set with `held_out`, unless it is a member's
+    is_last: bool = False  # among the newest when the stream ended, so it is not trained on
     waiting: dict[str, Sequence[Box]] = field(default_factory=dict)  # reader -> its pending boxes
     ended: set[int] = field(default_factory=set)  # boxes transformed, dropped or lost
     packs: list[Pack] = field(default_factory=list)
@@ -73,6 +76,15 @@ class InFlightIteration:
     parameters: Mapping[str, float] | None = None
     retried: set[str] = field(default_factory=set)  # readers whose replacement reads it again
     boxes: Sequence[Box] = ()  # all, also those that are not read
+
+    @property
+    def is_repeated(self) -> bool:
+        """Whether the simulation has gone back to its time, as after a restart."""
+        return self.visited_before is not None and self.visited_before.include(self.time_s)
+
+    def sample_lists(self) -> list[Any]:
+        """Return references to the lists of its samples."""
+        return [samples for pack in self.packs for samples in pack.values()]
 
     def key(self, box: Box) -> Key:
         """Return the ledger's key for one of its boxes."""

@@ -8,6 +8,7 @@ from typing import Literal, NamedTuple
 
 from workflow.monitor.run_stats import RunStats, numbers, sanitise
 from workflow.monitor.wording import counted
+from workflow.scoring.doubts import Doubt
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.scores import TIE, format_ratio
 from workflow.state.journal import Event, number
@@ -38,13 +39,15 @@ class Standing:
     def __init__(self) -> None:
         self._metric = ""
         self._baseline = ""
+        self._doubt = ""  # about the latest ratio
         self._ratios: deque[tuple[int, float]] = deque(maxlen=MOST_KEPT)  # by training step
 
     def add(self, step: int, event: Event) -> None:
-        """Take a `validation/baselines` event."""
+        """Take a `validation/baselines` or `validation/last_outputs` event."""
         metric, found = sanitise(event.get("metric"), 60), error_ratio(event)
         if found is not None and self._metric in ("", metric):
             self._metric, self._baseline = metric, found[1]
+            self._doubt = Doubt.from_stored(event.get("doubt")).value
             self._ratios.append((step, found[0]))
 
     def is_learning(self, *, over: bool) -> bool:
@@ -74,6 +77,8 @@ class Standing:
         caveat = _of_rollouts(rollouts)
         if loses and ratio < 1:
             caveat = ", but it loses in another score"
+        if wins and self._doubt and not fails:
+            return Verdict(f"The model's {compared}. {Doubt(self._doubt).sentence()}")
         tone: Literal["", "good", "bad"] = "bad" if fails else "good" if wins else ""
         return Verdict(f"The model's {compared}{caveat}.", tone)
 
@@ -89,6 +94,6 @@ def _of_rollouts(rollouts: RolloutVerdict | None) -> str:
         return "; a rollout gives a field the wrong sign"
     if not (steps := rollouts.useful_steps):
         return ""
-    if steps == rollouts.compared_steps:
+    if steps == (rollouts.unseen_steps or rollouts.compared_steps):
         return f"; rollouts beat it for the {counted(steps, 'step')} compared"
     return f"; rollouts beat it for {counted(steps, 'step')}"

@@ -484,6 +484,10 @@ class PageState:
             self._add(about.name, f"{name} (baseline)", step, value)
         self._add(about.name, "floor", step, number(event.get("floor")))
 
+    def _last_outputs(self, event: Event, t: float) -> None:
+        if (step := step_of(event)) is not None:
+            self._standing.add(step, event)
+
     def _new_outputs(self, event: Event, t: float) -> None:
         if (iteration := as_int(event.get("iteration"))) is None:
             return
@@ -660,6 +664,7 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "learner/rollout_film": PageState._film,
     "learner/inversion": PageState._inversion,
     "validation/baselines": PageState._baselines,
+    "validation/last_outputs": PageState._last_outputs,
     "validation/members": PageState._member_errors,
     "validation/new_outputs": PageState._new_outputs,
     "validation/rollout": PageState._rollout,

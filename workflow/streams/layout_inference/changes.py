@@ -21,8 +21,8 @@ from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.readers.probe import readable_iterations
 
 MAX_OUTPUTS = 2049
-# After so many bytes, only the first member's outputs at powers of two are compared. A run checks
-# the static fields in all others.
+# After so many bytes, only the first member's outputs at powers of two are compared, and the next
+# member's first. A run checks the static fields in all others.
 MAX_BYTES = 2**29
 
 
@@ -34,6 +34,7 @@ class Changes:
         outputs: The number of outputs of each member, or of None.
         offered: The number of outputs that have each record.
         changed: The records whose values differ between two outputs of one trajectory.
+        individual: Those whose first values differ between two trajectories.
         shapes: The shape of each component of each record.
         valid: The records that have a valid value in any output that was compared.
         parameters: The values of each parameter.
@@ -45,6 +46,7 @@ class Changes:
     outputs: Counter[int | None] = field(default_factory=Counter)
     offered: Counter[str] = field(default_factory=Counter)
     changed: set[str] = field(default_factory=set)
+    individual: set[str] = field(default_factory=set)
     shapes: dict[str, list[tuple[int, ...]]] = field(default_factory=dict)
     valid: set[str] = field(default_factory=set)
     parameters: dict[str, set[float]] = field(default_factory=dict)
@@ -87,6 +89,7 @@ def _compare(iterations: Iterable[Iteration]) -> Changes:
             if first_values.setdefault((member, name), value) != value:
                 found.drifting.add(name)
         due = read_bytes < MAX_BYTES or (not member and ordinal.bit_count() <= 1)
+        due = due or (member == 1 and not ordinal)
         for record, components in contents.records.items():
             found.shapes.setdefault(record, [contents.shape(c) for c in components])
             if not due or record in found.changed:
@@ -103,6 +106,8 @@ def _compare(iterations: Iterable[Iteration]) -> Changes:
             if digest and digests.setdefault((member, record), digest) != digest:
                 found.changed.add(record)
         iteration.release()
+    distinct = Counter(record for record, _ in {(key[1], one) for key, one in digests.items()})
+    found.individual = {record for record, count in distinct.items() if count > 1}
     return found
 
 

@@ -210,6 +210,7 @@ def _well(survey: Survey) -> Draft | None:
     for name in np.ravel(survey.attributes.get("simulation_parameters", [])).tolist():
         if name not in draft.section("parameters") and survey.listings[0].number(name) is not None:
             declare(draft.section("parameters"), name, [])
+    draft.declared = {*draft.section("parameters"), *draft.section("fields")}
     return draft
 
 

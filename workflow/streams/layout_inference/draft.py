@@ -31,6 +31,7 @@ class Draft:
         targets: The records and parameters that are the results of steady designs.
         cases: The runs of a steady solver, of which only the last outputs count.
         tentative: The parameters that stay only if they differ between simulations.
+        declared: The parameters and fields that the file itself calls inputs of its simulations.
     """
 
     keys: dict[str, Any] = field(default_factory=dict)
@@ -42,6 +43,7 @@ class Draft:
     targets: list[str] = field(default_factory=list)
     cases: list[Path] = field(default_factory=list)
     tentative: set[str] = field(default_factory=set)
+    declared: set[str] = field(default_factory=set)
 
     def note_order(self, note: str) -> None:
         self.order_note = note

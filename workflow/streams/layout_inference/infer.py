@@ -23,7 +23,11 @@ from workflow.streams.layout_inference.levels import separate_levels
 from workflow.streams.layout_inference.listing import NUMBER, Survey, base_name, take_survey
 from workflow.streams.layout_inference.meshes import refuse_other_mesh, refuse_xdmf_mesh
 from workflow.streams.layout_inference.names import PARTS, RANK, RANKS_ALONG_AXIS, TEMPERATURE
-from workflow.streams.layout_inference.parameters import add_parameters, confirm_parameters
+from workflow.streams.layout_inference.parameters import (
+    add_parameters,
+    add_prescribed,
+    confirm_parameters,
+)
 from workflow.streams.layout_inference.vtk import prefers_vtk, vtk_draft
 from workflow.streams.layouts.fields import decreases
 from workflow.streams.layouts.npy_store import ONLY_ARRAY
@@ -42,7 +46,7 @@ class InferredLayout:
         time_resolution_s: The precision of the stored times, or 0.
         adaptive: The solver records the size of its steps, as those do that adapt it.
         prescribed: For `transforms.graph:Graph`.
-        order_note, targets, cases: See `Draft`.
+        order_note, targets, cases, declared: See `Draft`.
     """
 
     layout: SourceLayout
@@ -56,13 +60,17 @@ class InferredLayout:
     prescribed: dict[str, list[str]] = field(default_factory=dict)
     targets: list[str] = field(default_factory=list)
     cases: list[Path] = field(default_factory=list)
+    declared: set[str] = field(default_factory=set)
 
 
-def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> InferredLayout:
+def infer_layout(
+    path: Path, engine: str, axes: list[str] | None = None, prescribed: Collection[str] = ()
+) -> InferredLayout:
     """Infer a layout from the first outputs of a source.
 
     Args:
         axes: The axes of the largest array, if the user has chosen them.
+        prescribed: Names that the user has declared as known in advance.
 
     Raises:
         ConfigError: The data allows several readings, or none.
@@ -74,7 +82,9 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
                 f"{path} describes its own mesh. Remove --axes, or give only time or trajectory."
             )
         try:
-            return _completed(path, engine, *vtk_draft(path, engine, *axes or ()))
+            of_vtk, listed = vtk_draft(path, engine, *axes or ())
+            add_prescribed(of_vtk, {n: () for n in listed if n.startswith("field")}, prescribed)
+            return _completed(path, engine, of_vtk, listed)
         except DataError:
             if engine != "netcdf":  # VTK is stricter about Exodus than the convention below
                 raise
@@ -95,6 +105,8 @@ def infer_layout(path: Path, engine: str, axes: list[str] | None = None) -> Infe
     if are_designs and is_scalar and TEMPERATURE.fullmatch(base_name(time)):
         del draft.keys["time"]
     add_parameters(survey, draft, layout)
+    shapes = {name: entry.shape for name, entry in survey.arrays.items()}
+    add_prescribed(draft, dict.fromkeys(survey.attributes, ()) | shapes, prescribed)
     if (times := survey.arrays.get(draft.keys.get("time", ""))) and decreases(times.decoded):
         draft.notes.append("the time decreases, and the model predicts the next stored output")
     clock.replace_coarse_time(survey, draft)
@@ -132,6 +144,7 @@ def _completed(path: Path, engine: str, draft: Draft, names: Collection[str]) ->
         prescribed=draft.prescribed,
         targets=draft.targets,
         cases=draft.cases,
+        declared=draft.declared,
     )
 
 

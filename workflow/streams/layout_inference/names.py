@@ -57,6 +57,7 @@ ONE_POSITION = re.compile(
 )
 MEMBER_NUMBER = re.compile(DIMENSIONS["trajectory"] + "|index|sim(ulation)?s?", re.I)
 PARAMETERS = re.compile(r"(.*_)?(param(eter)?s?|theta|mu|coeff?(icient)?s?|conditions)", re.I)
+DECLARED = re.compile(r"(^|[/_])(param(eter)?s?|inputs?)($|/)", re.I)  # in the path of a setting
 OF_THE_JOB = re.compile(  # numbers that say when and how a simulation was computed
     r"_.*|.*version.*|.*(wall|cpu|run|creation)_?time.*|timers?|timings?|elapsed.*|.*timestamp|"
     r"(.*_)?date|created.*|n(um)?_?(procs|ranks|threads)|residuals?",

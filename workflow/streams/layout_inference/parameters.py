@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Collection, Mapping
+
 import numpy as np
 
 from workflow.data.types import Array
@@ -16,7 +19,8 @@ from workflow.streams.layouts.spec import SourceLayout
 MAX_SETTINGS = 16  # more numeric attributes are the options of a code, not parameters
 MAX_COLUMNS = 32  # of a table of parameters
 UNUSUAL = names.BOOKKEEPING, names.SIZES, names.STEP, names.TIME
-DRIFTING = "changes during a simulation, so it may be a result"
+DRIFTING = "changes during a simulation; see --prescribed"
+SERIES = ("trajectory", "time")  # the axes of a number that does
 
 
 def add_parameters(survey: Survey, draft: Draft, layout: SourceLayout) -> None:
@@ -75,9 +79,20 @@ def confirm_parameters(draft: Draft, seen: Changes) -> None:
         draft.reasons[declared.pop(key)["array"]] = reason
         draft.targets = [name for name in draft.targets if name != key]
         seen.parameters.pop(key, None)
-    varying = (key for key, values in seen.parameters.items() if len(values) > 1)
-    if inputs := [key for key in varying if key not in draft.targets]:
-        draft.notes.append(f"the parameters are {', '.join(inputs)}; remove any that is a result")
+    draft.declared |= {k for k, spec in declared.items() if names.DECLARED.search(spec["array"])}
+
+
+def add_prescribed(
+    draft: Draft, shapes: Mapping[str, tuple[int, ...]], prescribed: Collection[str]
+) -> None:
+    """Make parameters of the numbers that the user has named, even if they change with time."""
+    draft.tentative -= {*prescribed}
+    taken = draft.arrays()
+    for name, shape in shapes.items():
+        is_named = name in prescribed or base_name(name) in prescribed
+        if is_named and name not in taken and len(shape) <= len(SERIES):
+            axes = SERIES[-len(shape) :] if math.prod(shape) > 1 else ()
+            declare(draft.section("parameters"), name, axes)
 
 
 def _values(survey: Survey, name: str) -> Array:

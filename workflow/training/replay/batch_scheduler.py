@@ -65,6 +65,7 @@ class BatchScheduler:
         lag: The steps until a loss reaches its shard, or 0 if shards do not use losses.
         on_loss: Receives the samples and the loss of each micro-batch that was trained on.
         on_insert: Receives the fingerprints of each iteration's training samples.
+        on_last: Receives the lists of samples of an iteration that is later than all others.
         on_output: Receives the stream, member and time of each iteration, also without samples.
         capacity: That of a shard; see `ShardSupervisor`.
         checkpointed: See `ShardSupervisor`; it receives the indices of the server's shards.
@@ -90,7 +91,8 @@ class BatchScheduler:
         last_step: float = math.inf,
         lag: int = 0,
         on_loss: LossListener | None = None,
-        on_insert: Callable[[Iterable[int]], None] = lambda fingerprints: None,
+        on_insert: Callable[[Sequence[int]], None] = lambda fingerprints: None,
+        on_last: Callable[[list[Any]], None] = lambda lists: None,
         on_output: Callable[[str, Member | None, float], None] = lambda *output: None,
         capacity: int = 0,
         checkpointed: Callable[[Sequence[int]], Mapping[str, Array]] = lambda parts: {},
@@ -105,6 +107,7 @@ class BatchScheduler:
         self._lag = lag
         self._on_loss = on_loss
         self._on_insert = on_insert
+        self._on_last = on_last
         self._on_output = on_output
         self.pacing = pacing
         self.statistics = BatchStatistics(normaliser)
@@ -289,7 +292,7 @@ class BatchScheduler:
                 self._snapshot.note_inserted(iteration)
             output = iteration.stream, iteration.member, iteration.time_s
             self._after_snapshot(partial(self._on_output, *output))
-            if iteration.held_out:
+            if iteration.held_out or iteration.is_last:
                 self._hold_out(iteration)
                 continue
             shards = self._enter(iteration)
@@ -324,8 +327,11 @@ class BatchScheduler:
             self._batches_before = self._batches_made
 
     def _hold_out(self, iteration: InFlightIteration) -> None:
-        lists = [samples for pack in iteration.packs for samples in pack.values()]
-        self._after_snapshot(partial(self.held_out.append, HeldOutLists(lists, iteration.regime)))
+        lists = HeldOutLists(iteration.sample_lists(), iteration.regime)
+        if iteration.held_out:
+            self._after_snapshot(partial(self.held_out.append, lists))
+        if iteration.is_last and not iteration.is_repeated:
+            self._after_snapshot(partial(self._on_last, lists))
         self._ledger.held_out(iteration.made)
 
     def _enter(self, iteration: InFlightIteration) -> list[int]:

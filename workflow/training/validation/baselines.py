@@ -31,6 +31,7 @@ from workflow.data.types import Sample
 from workflow.data.windows.steps import TARGET, step_shapes
 from workflow.scoring import member_scores
 from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.doubts import Doubt
 from workflow.scoring.phases import TimeSpans
 from workflow.state.journal import Journal
 from workflow.training.validation.comparisons import (
@@ -45,6 +46,7 @@ from workflow.training.validation.neighbours import ReplaySearch, Search
 from workflow.training.validation.scoring import Normalisation
 
 EVENT = "validation/baselines"
+OF_LAST = "validation/last_outputs"
 MIN_SAMPLES = 3  # in one comparison
 MAX_SAMPLES = 64
 MAX_BYTES = 2**21  # of more than the minimum
@@ -138,6 +140,8 @@ class BaselineMonitor:
 
     Attributes:
         latest, others: The fields of the last `BaselineScores`, for the summary.
+        of_last: The same for the first score of the last outputs, if there are any.
+        doubt: Returns that about the validation samples.
         weights: Returns how the cells of a field count.
         spans: The times of the simulations that the validation samples come from.
         replay: Searches the training data, once the run has its replay shards.
@@ -165,6 +169,8 @@ class BaselineMonitor:
         self._due_at = 0.0  # time.monotonic()
         self.latest: dict[str, Any] | None = None
         self.others: list[dict[str, Any]] = []
+        self.of_last: dict[str, Any] | None = None
+        self.doubt: Callable[[], Doubt] = lambda: Doubt.NONE
         self.weights: Callable[[], CellWeights] = CellWeights
         self.spans = TimeSpans()
         self.replay: ReplaySearch | None = None
@@ -234,10 +240,10 @@ class BaselineMonitor:
         self.replay.start(search, lambda found: arrive(found=found))
         return lambda step, scores: arrive(step=step, scores=scores)
 
-    def conclude(
-        self, step: int, comparison: Comparison | None, result: BaselineScores | None
-    ) -> None:
-        """Wait for any search that the final comparison needs, and record it."""
+    def completed(
+        self, comparison: Comparison | None, result: BaselineScores | None
+    ) -> BaselineScores | None:
+        """Wait for any search that a final comparison needs, and return the scores with it."""
         search: Search | None = None
         if isinstance(comparison, Posterior):
             search = comparison.search(self.mirrors)
@@ -245,15 +251,33 @@ class BaselineMonitor:
             search = comparison.search(result)
         if result is not None and search is not None and self.replay is not None:
             result = result.including(self.replay.wait_for(search))
-        self.record(step, result)
+        return result
 
     def record(self, step: int, result: BaselineScores | None) -> None:
         """Journal the result of a request."""
-        each = [asdict(one) for one in (result, *result.others)] if result else []
+        doubt = self.doubt()
+        each = [_stored(one, doubt) for one in (result, *result.others)] if result else []
         self.latest, self.others = next(iter(each), None), each[1:]
         for scores in each:
-            members, _ = scores.pop("members"), scores.pop("others")
+            members = scores.pop("members")
             self._journal.write(EVENT, step=step, **scores)
             if member_scores.varied_parameters(member["parameters"] for member in members):
                 metric = scores["metric"]
                 self._journal.write(member_scores.EVENT, step=step, metric=metric, members=members)
+
+    def record_last(
+        self, step: int, result: BaselineScores, samples: Sequence[Sample], doubt: Doubt
+    ) -> None:
+        """Journal the result on the samples of the last outputs."""
+        iterations = [samples[0].iteration, samples[-1].iteration]
+        self.of_last = _stored(result, doubt) | {"iterations": iterations, "step": step}
+        del self.of_last["members"]
+        self.of_last["phases"] = {}  # they all lie in the last one
+        self._journal.write(OF_LAST, **self.of_last)
+
+
+def _stored(scores: BaselineScores, doubt: Doubt) -> dict[str, Any]:
+    """Return the JSON values of a score, given the doubt about its samples."""
+    stored = asdict(scores) | {"doubt": (doubt or scores.doubt).value}
+    del stored["others"]
+    return stored

@@ -15,6 +15,7 @@ from workflow.data.recipes import Deferred
 from workflow.data.types import Array
 from workflow.data.windows.steps import single_step
 from workflow.scoring import scores
+from workflow.scoring.doubts import Doubt
 from workflow.scoring.scores import better_baselines, quantiles, split_cloud
 from workflow.training.validation.neighbours import NeighbourSearch, TrialSearch
 from workflow.training.validation.scoring import Arrays, Normalisation
@@ -33,6 +34,7 @@ class BaselineScores:
         floor: The error that sampling noise alone would cause, if there is any.
         beaten_by: The baselines that are better than the model.
         samples: The number of samples that were scored.
+        doubt: Why a lower error than theirs is no win.
         phases: The comparison with persistence in each third of the time that has samples.
         members: See `workflow.scoring.member_scores.by_member`. They have an event of their own.
         others: The same comparison by further scores, each with its own event.
@@ -44,6 +46,7 @@ class BaselineScores:
     floor: float | None
     beaten_by: list[str]
     samples: int
+    doubt: Doubt = Doubt.NONE
     phases: Mapping[str, Mapping[str, Any]] = field(default_factory=dict)
     members: Sequence[Mapping[str, Any]] = ()
     others: Sequence[BaselineScores] = ()

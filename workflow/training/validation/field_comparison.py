@@ -19,6 +19,7 @@ from workflow.data.types import Array, Box
 from workflow.data.windows.rollout import latest_frame, masked_like
 from workflow.data.windows.steps import INPUT, POSITIONS, single_step
 from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.doubts import doubt_of_errors
 from workflow.scoring.estimates import estimates_of, is_no_estimate
 from workflow.scoring.field_scores import (
     FIELD_SCORES,
@@ -161,16 +162,19 @@ class Regression(Comparison):
             inside = np.array([phase is not None and phase.name == name for phase in self.phases])
             if not defined[inside].any():
                 continue
-            own = compare([MODEL, PERSISTENCE], defined & inside[:, None])
+            part = compare([MODEL, PERSISTENCE], defined & inside[:, None])
             times, *others = {phase[1:] for phase in self.phases if phase and phase.name == name}
             phases[name] = {
-                "value": own.value,
-                "baselines": own.baselines,
-                "beaten_by": own.beaten_by,
-                "samples": own.samples,
+                "value": part.value,
+                "baselines": part.baselines,
+                "beaten_by": part.beaten_by,
+                "samples": part.samples,
                 "time_s": None if others else list(times),
             }
-        return replace(compare(errors, defined), phases=phases)
+        scores = compare(errors, defined)
+        best = min(scores.baselines, key=scores.baselines.__getitem__)
+        own, other = (np.where(defined, errors[name], np.nan) ** power for name in (MODEL, best))
+        return replace(scores, phases=phases, doubt=doubt_of_errors(own, other))
 
     def _by_member(self, errors: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Group the errors, each of which has one entry per sample."""

@@ -15,6 +15,7 @@ from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.data.windows.trajectories import Spacing, place_of
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.cost import StepCost
+from workflow.scoring.doubts import Doubt
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import COMPARED
 from workflow.scoring.symptoms import Symptom
@@ -94,15 +95,29 @@ class RolloutMonitor:
             model_inputs=self._model_inputs,
         )
 
-    def record(self, step: int, result: RolloutResult, best_step: int | None = None) -> None:
-        """Journal a result, which may be that of the best checkpoint's weights."""
+    def record(
+        self,
+        step: int,
+        result: RolloutResult,
+        best_step: int | None = None,
+        *,
+        doubt: Doubt = Doubt.NONE,
+        doubt_of_last: Doubt = Doubt.NONE,
+    ) -> None:
+        """Journal a result, which may be that of the best checkpoint's weights.
+
+        The doubts are those about single steps, on the validation samples and the last outputs.
+        A few rollouts cannot rule out chance by themselves.
+        """
         self.unused = result.unused
         if result.problem and not self._has_warned:
             self._has_warned = True
             log.warning("%s: %s", ONLY_PATCHES, result.problem)
         if result.findings is None:
             return
-        errors, verdict = result.findings.errors, result.findings.verdict
+        errors, verdict = result.findings.errors, result.findings.verdict.doubted(doubt)
+        if result.of_last is not None:
+            verdict = verdict.with_wins_of(result.of_last.doubted(doubt_of_last))
         notes = [*verdict.notes]
         if self._has_parts:
             notes.append(OF_PARTS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Hashable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -26,6 +27,7 @@ from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.cost import StepCost, StepTimer, whole_grid
 from workflow.scoring.domain import Change
 from workflow.scoring.member_scores import Origin
+from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import (
     COMPARED,
     OUT_OF_WORK,
@@ -64,6 +66,7 @@ class RolloutResult:
         unused: See `Declarations.unused`.
         problem: How a model of patches has failed on a larger grid.
         cost: The time of their steps.
+        of_last: The verdict on the rollouts along the last outputs, if there are any.
     """
 
     pictures: Pictures
@@ -71,6 +74,7 @@ class RolloutResult:
     unused: Sequence[str] = ()
     problem: str = ""
     cost: StepCost | None = None
+    of_last: RolloutVerdict | None = None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,6 +92,8 @@ class RolloutRequest(Deferred):
         traits: Those of the network, if the samples are whole outputs of a large grid.
         work: The budget; see `workflow.training.validation.work_budget`.
         long_work: What the first long rollout on such a grid may take, if it needs more.
+        last: Samples of the outputs after the last trained one.
+        goes_beyond: Whether the rollouts go on after the data.
     """
 
     samples: Sequence[Sample]
@@ -104,6 +110,8 @@ class RolloutRequest(Deferred):
     model_inputs: Collection[str] = ()
     traits: NetworkTraits | None = None
     long_work: float = 0.0
+    last: Sequence[Sample] = ()
+    goes_beyond: bool = True
 
     @np.errstate(all="ignore")  # a rollout may diverge
     def apply(self, method: Callable[[Any], Any]) -> RolloutResult:
@@ -112,6 +120,7 @@ class RolloutRequest(Deferred):
         rollouts = _Rollouts(self, method)
         try:
             findings = rollouts.judge()
+            of_last = self._judge_last(method)
         except _NoRollout:
             return RolloutResult(self.preview.apply(method), unused=unused)
         except Exception as e:  # a network for one grid refuses others in its own way
@@ -119,7 +128,19 @@ class RolloutRequest(Deferred):
                 raise
             pictures = self.preview.apply(method)
             return RolloutResult(pictures, unused=unused, problem=describe_error(e))
-        return RolloutResult(rollouts.pictures(), findings, unused, cost=rollouts.cost())
+        return RolloutResult(
+            rollouts.pictures(), findings, unused, cost=rollouts.cost(), of_last=of_last
+        )
+
+    def _judge_last(self, method: Callable[[Any], Any]) -> RolloutVerdict | None:
+        if not self.last:
+            return None
+        history = self.spacing.history
+        unseen = [replace(one, arrays=single_step(one.arrays, history)) for one in self.last]
+        with suppress(_NoRollout):
+            request = replace(self, samples=unseen, goes_beyond=False)
+            return _Rollouts(request, method).judge().verdict
+        return None
 
     def _change(self, sample: Sample) -> Change:
         history = self.spacing.history
@@ -153,7 +174,7 @@ class _Rollouts:
         for trajectory in _spread_trajectories(steps):
             self._follow(evaluator, trajectory, FOLLOWING * request.work)
         followed = min(evaluator.work, FOLLOWING * request.work)
-        return evaluator.conclude(request.channels, work=request.work - followed)
+        return self._conclude(evaluator, request.work - followed)
 
     def _judge_large_grid(
         self, steps: Sequence[PlacedStep], traits: NetworkTraits
@@ -190,7 +211,11 @@ class _Rollouts:
         self._follow(evaluator, planned, math.inf)
         if length_of(planned) < min(length_of(steps), LONG) and not is_part(steps[0].sample.box):
             evaluator.note(OUT_OF_WORK)
-        return evaluator.conclude(request.channels, work=beyond)
+        return self._conclude(evaluator, beyond)
+
+    def _conclude(self, evaluator: RolloutEvaluator, work: float) -> RolloutFindings:
+        request = self._request
+        return evaluator.conclude(request.channels, work=work if request.goes_beyond else 0.0)
 
     def _evaluator(
         self,

@@ -39,7 +39,9 @@ from workflow.runtime.executor import (
     Executor,
     gather_results,
 )
+from workflow.scoring.doubts import Doubt, doubt_of_samples
 from workflow.scoring.fingerprints import OF_ARRAYS, TRAINED, TrainedFrames, overlap_warning
+from workflow.scoring.model_verdict import Verdict
 from workflow.scoring.scores import EVALUATION_SAMPLES
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
@@ -47,12 +49,13 @@ from workflow.system.prefixes import under
 from workflow.training.membership.learner_group import LearnerGroup
 from workflow.training.validation import work_budget
 from workflow.training.validation.baselines import BaselineMonitor
+from workflow.training.validation.comparisons import Comparison
 from workflow.training.validation.held_out import HeldOutWindows, rotate
+from workflow.training.validation.last_outputs import LastOutputs
 from workflow.training.validation.new_outputs import (
     MOST_BOXES,
     NewOutputRequest,
     NewOutputs,
-    is_harder,
     samples_of,
 )
 from workflow.training.validation.optional import FailureLog, OptionalRequest
@@ -104,9 +107,11 @@ class Validator:
 
     Attributes:
         windows: The validation samples.
+        last: Those that are later than all training samples.
         baselines: Compares the model with its baselines.
         rollouts: Judges the rollouts of a next-step model.
-        new_outputs: Has the scores of outputs before they were trained on.
+        new_outputs: Scores outputs before they are trained on.
+        judged_step: That of the weights which the final verdict is on.
         remedy: The likely one, if the final model loses.
         spans: The times of the source's simulations.
         matrix: The loss on each window after each pass.
@@ -137,25 +142,31 @@ class Validator:
         self._normaliser = normaliser
         self._cut = cut or (lambda sample: sample)
         self._rolls_out = frames > 0 and TARGET in (fields or ())
-        whole = WholeOutputs(lambda: self.rollouts.spacing())
         ragged = collates(model)
-        self.windows = HeldOutWindows(
-            windows=config.windows,
-            keep=config.max_samples,
-            normaliser=normaliser,
-            ragged=ragged,
-            history=history,
-            model=model,
-            converts=converts,
-            batch_size=batch_size,
-            gathered=EVALUATION_SAMPLES if supports(learner, DividesWindows) else batch_size,
-            cut=cut,
-            whole=whole if cuts_domain and self._rolls_out else None,
-        )
+
+        def make_windows(count: int) -> HeldOutWindows:
+            whole = WholeOutputs(lambda: self.rollouts.spacing())
+            return HeldOutWindows(
+                windows=count,
+                keep=config.max_samples,
+                normaliser=normaliser,
+                ragged=ragged,
+                history=history,
+                model=model,
+                converts=converts,
+                batch_size=batch_size,
+                gathered=EVALUATION_SAMPLES if supports(learner, DividesWindows) else batch_size,
+                cut=cut,
+                whole=whole if cuts_domain and self._rolls_out else None,
+            )
+
+        self.windows = make_windows(config.windows)
+        self.last = LastOutputs(partial(make_windows, max(config.windows, config.last)))
         if ragged:  # previews and baselines need samples that can be stacked
             learner = None
         self.previews = Previews(learner, model=model, fields=fields or {}, journal=journal)
         self.baselines = BaselineMonitor(model, learner, journal, frames, config.baselines)
+        self.baselines.doubt = self._doubt
         self.rollouts = RolloutMonitor(model, journal, history)
         self._model = ModelAttributes(model)
         self._previewed = 0  # the step of the last preview
@@ -165,6 +176,7 @@ class Validator:
         has_target = self._model.declared_cloud is None and bool(fields)
         self.new_outputs.is_possible = has_target and supports(learner, PredictingLearner)
         self.remedy = ""
+        self.judged_step = 0
         self.spans = self.baselines.spans
         self.matrix = ForgettingMatrix()
         self.busy_s = 0.0
@@ -179,6 +191,17 @@ class Validator:
             0  # how often the statistics have drifted while the losses were in their units
         )
         self._unit_moments: Mapping[str, Array] = {}  # at the last such time
+
+    def note_training_samples(self, fingerprints: Sequence[int]) -> None:
+        """Take those of the next output that is trained on."""
+        self.trained.add(fingerprints)
+        if fingerprints:
+            self.last.clear()
+
+    def fetch_new(self, executor: Executor, held_out: list[list[Any]]) -> None:
+        """Fetch the samples of new held-out and last outputs; see `HeldOutWindows.fetch_new`."""
+        self.windows.fetch_new(executor, held_out)
+        self.last.fetch_new(executor)
 
     def start_if_due(
         self,
@@ -237,14 +260,12 @@ class Validator:
         step: int,
         moments: Mapping[str, Array],
         untrained: Sequence[InFlightIteration],
-        *,
-        are_last: bool,
     ) -> None:
         """Have a learner score some outputs on which the weights of a step were not trained."""
         if not self.new_outputs.is_possible or learners.initial_state is None:
             return
         for iteration in untrained:
-            if not self.new_outputs.is_due(iteration, step, is_among_last=are_last):
+            if not self.new_outputs.is_due(iteration, step):
                 continue
             nodes = learners.evaluators()
             boxes = samples_of(executor, iteration)
@@ -337,7 +358,7 @@ class Validator:
             first: A reference to the state before the first step.
             within_s: The time limit.
             learners: If given, this group decides on the learner's errors, which are not raised.
-            best: The weights to roll out instead, because they are the ones to be exported.
+            best: The weights to judge instead, because they are the ones to be exported.
             in_haste: Whether a signal has asked the run to stop.
 
         Returns:
@@ -346,7 +367,6 @@ class Validator:
         """
         if not self.can_validate(moments):
             return {}
-        normalisation = self.normalisation(moments)
         all_samples = executor.keep(self.full_request(moments))
         call = partial(executor.call if learners is None else learners.validate, node)
         calls = {
@@ -354,23 +374,29 @@ class Validator:
             "first": call(EVALUATE, all_samples, first),
             "last": call(EVALUATE, all_samples),
         }
-        comparison = self.baselines.request(self.windows, normalisation, complete=True)
-        if comparison is not None:
-            kept = executor.keep(OptionalRequest(comparison, BASELINES))
-            calls["scores"] = call(comparison.method, kept)
+        if best is not None and (best.step == step or not self._can_judge_other_weights()):
+            best = None
+        self.judged_step = best.step if best else step
+        judged = self.normalisation(best.moments if best else moments)
+        state = [executor.keep(best.state)] if best else []
+        comparisons = {
+            name: self.baselines.request(windows, judged, complete=True)
+            for name, windows in {"scores": self.windows, "last scores": self.last.windows}.items()
+            if len(windows)
+        }
+        for name, comparison in comparisons.items():
+            if comparison is not None:
+                kept = executor.keep(OptionalRequest(comparison, BASELINES))
+                calls[name] = call(comparison.method, kept, *state)
         if self.previews.method:
-            can_use_best = self._rolls_out and self.baselines.takes_state(self.previews.method)
-            if best is not None and (best.step == step or not can_use_best):
-                best = None
             preview = self._preview_request(
-                self.normalisation(best.moments if best else moments),
+                judged,
                 0 if in_haste else step,
                 work_budget.FINAL,
                 long_share=None if in_haste else work_budget.LONG,
             )
             if not in_haste:  # this timeout is for a frozen learner, and no limit of the rollouts
                 within_s += time.monotonic() - self._began_at
-            state = [executor.keep(best.state)] if best else []
             if learners is not None:  # it takes longer than any earlier call
                 call = partial(call, kind="final preview")
             kept = executor.keep(OptionalRequest(preview, PICTURES))
@@ -386,7 +412,7 @@ class Validator:
         results = {name: r for name, r in results.items() if not self._failures.has_failed(r)}
         if "pass" in results:
             self._recorder(step, moments)(results["pass"], results["last"])
-        self.baselines.conclude(step, comparison, results.get("scores"))
+        self._record_final_scores(step, comparisons, results)
         self.rollouts.verdict = None  # that of earlier weights
         if "preview" in results:
             self._record_preview(step, results["preview"], best.step if best else None)
@@ -394,24 +420,56 @@ class Validator:
         self.last_as_trained = results["last"].mean_as_trained()
         return {"first": results["first"].mean(), "last": results["last"].mean()}
 
-    def scores(self, steps: int) -> dict[str, Any]:
-        """Return the entries of summary.json on baselines. The least optimistic one leads."""
+    def _can_judge_other_weights(self) -> bool:
+        method = self.previews.method
+        return bool(method) and self.baselines.takes_state(method)
+
+    def _record_final_scores(
+        self, step: int, comparisons: Mapping[str, Comparison | None], results: Mapping[str, Any]
+    ) -> None:
+        scores = {
+            name: self.baselines.completed(comparison, results.get(name))
+            for name, comparison in comparisons.items()
+        }
+        self.baselines.record(step, scores["scores"])
+        self.baselines.of_last = None
+        if of_last := scores.get("last scores"):
+            samples = self.last.windows.samples()
+            doubt = doubt_of_samples(are_between=False, trained=self._count_trained(samples))
+            self.baselines.record_last(step, of_last, samples, doubt)
+
+    def scores(self) -> dict[str, Any]:
+        """Return the entries of summary.json on baselines. That of the last outputs leads."""
         first, others = self.baselines.latest, self.baselines.others
-        new = self.new_outputs.summary()
-        if first and new and not self.windows.is_fixed and is_harder(new, first, steps):
-            first, others = new, [first, *others]
-        return {"baselines": first, "other_scores": others, "new_outputs": new}
+        last = self.baselines.of_last
+        if first and last:
+            others = [first | {"phases": {}}, *others]
+            first = last = last | {"phases": first["phases"]}
+        return {"baselines": first, "other_scores": others, "new_outputs": last}
+
+    def verdict(self) -> Verdict:
+        """Return that on the weights of `judged_step`, after `conclude`."""
+        return replace(Verdict.of_summary(self.scores()), rollout=self.rollouts.verdict)
 
     def facts(self) -> dict[str, Any]:
         """Return the entry "validation" of summary.json."""
-        samples = self.windows.samples()
         return {
             "samples": self._scored,
-            "in_training_data": self.trained.count(sample.fingerprint for sample in samples),
-            "between_training_outputs": bool(samples)
-            and not (self.windows.is_fixed or samples[0].member),
+            "in_training_data": self._count_trained(self.windows.samples()),
+            "between_training_outputs": self._are_between(),
             "units_moved": self._units > 0,
         }
+
+    def _count_trained(self, samples: Sequence[Sample]) -> int:
+        return self.trained.count(sample.fingerprint for sample in samples)
+
+    def _are_between(self) -> bool:
+        samples = self.windows.samples()
+        return bool(samples) and not (self.windows.is_fixed or samples[0].member)
+
+    def _doubt(self) -> Doubt:
+        trained = self._count_trained(self.windows.samples())
+        return doubt_of_samples(are_between=self._are_between(), trained=trained)
 
     def _preview_request(
         self,
@@ -441,6 +499,9 @@ class Validator:
             is_final=is_final,
             with_halos=self.windows.whole is not None,
         )
+        if is_final:
+            last = self.last.windows
+            request = replace(request, last=(last.whole or last).samples())
         if self.windows.whole is None:
             return request
         long_work = allowed(long_share) if long_share else 0.0
@@ -450,14 +511,16 @@ class Validator:
         self, step: int, result: Pictures | RolloutResult, best_step: int | None = None
     ) -> None:
         if isinstance(result, RolloutResult):
-            self.rollouts.record(step, result, best_step)
+            doubt = self._doubt() or _doubt_in(self.baselines.latest)
+            of_last = _doubt_in(self.baselines.of_last)
+            self.rollouts.record(step, result, best_step, doubt=doubt, doubt_of_last=of_last)
             result = result.pictures
         self.previews.record(step, result)
 
     def _recorder(self, step: int, moments: Mapping[str, Array]) -> Callable[..., None]:
         """Check the samples of a pass that starts now, and return what journals its result."""
         samples = self.windows.samples()
-        repeated = self.trained.count(sample.fingerprint for sample in samples)
+        repeated = self._count_trained(samples)
         if repeated and not self._warned_of_overlap:
             self._warned_of_overlap = True
             log.warning("%s", overlap_warning(repeated, len(samples), "validation"))
@@ -520,7 +583,7 @@ class Validator:
             "units": np.array(self._units, dtype=np.int64),
             TRAINED: self.trained.state(),
         }
-        own |= self.new_outputs.state()
+        own |= self.new_outputs.state() | self.last.state()
         if not self.has_scale:
             own |= {UNIT_MOMENTS + name: array for name, array in self._unit_moments.items()}
         return self.windows.state() | self.matrix.state() | self.spans.state() | own
@@ -529,6 +592,7 @@ class Validator:
         """Restore a saved state; raise CheckpointError if it is corrupt."""
         self._requested = self._completed = int(state["held"])
         self.windows.load_state(state)
+        self.last.load_state(state)
         self.matrix.load_state(state)
         self.new_outputs.load_state(state)
         self.spans.load_state(state)
@@ -549,6 +613,10 @@ class Validator:
         self.spans.load_state(state)
         self._units = int(state["units"])
         self.trained.load_state(state[TRAINED])
+
+
+def _doubt_in(scores: Mapping[str, Any] | None) -> Doubt:
+    return Doubt(scores["doubt"]) if scores else Doubt.CHANCE
 
 
 def share_losses(

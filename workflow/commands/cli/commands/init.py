@@ -38,6 +38,15 @@ def add_commands(add: AddCommand) -> None:
         metavar="OUTPUTS",
         help="with --from: let one model step advance so many outputs, for cheaper rollouts",
     )
+    init.add_argument(
+        "--prescribed",
+        type=_names,
+        action="extend",
+        default=[],
+        metavar="NAMES",
+        help="with --from: the numbers and fields that are known in advance, such as coefficients "
+        "or a forcing, as in nu,heater; `position` for the motion of a mesh",
+    )
     listing = add(
         "inspect",
         _inspect,
@@ -47,7 +56,7 @@ def add_commands(add: AddCommand) -> None:
     for command in (init, listing):
         command.add_argument(
             "--axes",
-            type=lambda text: text.replace(",", " ").split(),
+            type=_names,
             metavar="AXES",
             help="the axes of the largest array of a SOURCE that is not openPMD, as in time,y,x; "
             "for VTK files, whether each is a time or a trajectory (a design of its own)",
@@ -55,11 +64,17 @@ def add_commands(add: AddCommand) -> None:
     add("schema", _schema, "")
 
 
+def _names(text: str) -> list[str]:
+    return text.replace(",", " ").split()
+
+
 def _init(options: argparse.Namespace) -> int:
     if options.stride < 1 or (options.stride > 1 and len(options.sources or ()) != 1):
         raise ConfigError("--stride needs a number of 1 or more, and one --from SOURCE.")
+    if options.prescribed and len(options.sources or ()) != 1:
+        raise ConfigError("--prescribed needs one --from SOURCE.")
     if options.sources:
-        text = _suggest(options.sources, options.axes, options.species, options.stride)
+        text = _suggest(options)
     elif options.species or options.axes:
         raise ConfigError(f"--{'species' if options.species else 'axes'} needs --from SOURCE.")
     else:
@@ -68,12 +83,13 @@ def _init(options: argparse.Namespace) -> int:
     return DONE
 
 
-def _suggest(paths: list[Path], axes: list[str] | None, species: str | None, stride: int) -> str:
+def _suggest(options: argparse.Namespace) -> str:
     from workflow.commands.suggestion.generator_study import names_function, sampled
     from workflow.commands.suggestion.inventory import take_inventory
     from workflow.commands.suggestion.suggest import TRIED, suggest_config
     from workflow.commands.suggestion.suggest_inversion import suggest_inversion_config
 
+    paths, axes, species, stride = options.sources, options.axes, options.species, options.stride
     if len(paths) > 2:
         raise ConfigError(
             f"--from was given {len(paths)} times. Give one source, or particles and radiation."
@@ -82,11 +98,11 @@ def _suggest(paths: list[Path], axes: list[str] | None, species: str | None, str
         first, second = (take_inventory(path, axes) for path in paths)
         return suggest_inversion_config(first, second, species)
     if not names_function(paths[0]):
-        text = suggest_config(take_inventory(paths[0], axes), species, stride)
+        text = suggest_config(take_inventory(paths[0], axes, options.prescribed), species, stride)
     elif axes:
         raise ConfigError("The fields of a generator are (x,), (y, x) or (z, y, x). Remove --axes.")
     else:
-        with sampled(str(paths[0])) as source:
+        with sampled(str(paths[0]), options.prescribed) as source:
             text = suggest_config(source, species, stride)
     for line in text.splitlines():
         if line.startswith(TRIED) and not sys.stdout.isatty():  # else the user sees the comment

@@ -16,7 +16,7 @@ from workflow.commands.cli.display.next_commands import next_commands, unreached
 from workflow.driver.monitoring.pipeline import Pipeline
 from workflow.driver.source.simulation_outlook import describe_outlook
 from workflow.errors import CheckpointError, DataError
-from workflow.monitor.run_stats import one_line, sanitise, weak_phases
+from workflow.monitor.run_stats import one_line, sanitise
 from workflow.monitor.run_warnings import read_warnings
 from workflow.monitor.terminal import COLOURS
 from workflow.monitor.wording import (
@@ -29,8 +29,8 @@ from workflow.monitor.wording import (
     outcome_counts,
 )
 from workflow.scoring.cost import StepCost
-from workflow.scoring.rollout_verdict import RolloutVerdict
-from workflow.scoring.scores import verdict
+from workflow.scoring.model_verdict import Verdict, describe_scores
+from workflow.scoring.phases import weak_phases
 from workflow.state.checkpoint import INCOMPLETE, read_metadata, usable_checkpoints
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
@@ -121,22 +121,14 @@ def _validation(summary: Summary) -> Rows:
         text += _validation_notes(summary.get("validation") or {})
     if summary["training_steps"]:
         yield "validation", text
-    every = [summary.get("baselines"), *summary.get("other_scores", ())]
-    every += [] if summary.get("new_outputs") in every else [summary.get("new_outputs")]
-    for scores in filter(None, every):
-        baselines = {name: float(value) for name, value in scores["baselines"].items()}
-        metric = scores["metric"]
-        if "samples" in scores:
-            metric += f" on {counted(scores['samples'], 'sample')}"
-        text = verdict(metric, float(scores["value"]), baselines, None)
+    verdict = Verdict.of_summary(summary)
+    for scores in verdict.scores:
+        text = describe_scores(scores)
         if scores["metric"].endswith("]"):  # such as "W1 of particles[0]"
             text += f"\n{explain_metric(scores['metric'])}"
-        if "iterations" in scores:
-            yield "new outputs", _new_outputs(scores)
-        else:
-            yield "baselines", "\n".join([text, *weak_phases(scores)])
-    if rollout := RolloutVerdict.from_stored(summary.get("rollout")):
-        yield "rollouts", "\n".join(rollout.sentences())
+        yield "baselines", "\n".join([text, *weak_phases(scores)])
+    if verdict.rollout:
+        yield "rollouts", "\n".join(verdict.rollout.sentences())
     if cost := StepCost.from_stored(summary.get("cost")):
         yield "cost", "\n".join(cost.sentences())
     if remedy := summary.get("remedy"):
@@ -147,24 +139,15 @@ def _validation(summary: Summary) -> Rows:
         yield "best", f"{text}; evaluation and export use it"
 
 
-def _new_outputs(scores: Mapping[str, Any]) -> str:
-    """The weights of an early step say little about the final ones, so nothing wins or loses."""
-    errors = {"model": scores["value"], **scores["baselines"]}
-    listed = ", ".join(f"{name} {float(error):.3g}" for name, error in errors.items())
-    iterations = " to ".join(map(str, dict.fromkeys(scores["iterations"])))
-    return (
-        f"{scores['metric']} at iteration {iterations}, before training on it (by step "
-        f"{scores['step']}): {listed}."
-    )
-
-
 def _validation_notes(facts: Mapping[str, Any]) -> str:
     """Return the number of samples, and the reasons to distrust their loss."""
     lines = [f" on {counted(facts['samples'], 'sample')}" if facts else ""]
     if repeated := facts.get("in_training_data"):
         lines.append(f"{repeated} of them are identical to training data")
     elif facts.get("between_training_outputs"):
-        lines.append("optimistic: they lie between training outputs; see validation.data")
+        lines.append(
+            "optimistic: they lie between training outputs; see validation.last and validation.data"
+        )
     if facts.get("units_moved"):
         lines.append("its scale followed the data during the run, so judge by the baselines")
     return "\n".join(lines)

@@ -12,6 +12,7 @@ from workflow.config.loader import Config, read_run_config
 from workflow.errors import ConfigError, DataError
 from workflow.monitor.diagnosis.report import stored_diagnosis
 from workflow.monitor.loggers.progress import tracked_runs
+from workflow.scoring.model_verdict import Verdict
 from workflow.state.checkpoint import FOLDER, list_checkpoints
 from workflow.state.liveness import ending_kind
 from workflow.system.commands import billow_command
@@ -34,7 +35,8 @@ def next_commands(summary: Mapping[str, Any], folder: Path) -> Iterator[tuple[st
         if summary.get("baselines"):  # only such models can be evaluated
             yield "to evaluate", billow_command("evaluate", folder)
         if not (file := folder / f"model-{steps}.safetensors").exists():
-            yield "to export", billow_command("export", folder, "--out", file)
+            flags = ["--allow-failing"] if Verdict.of_summary(summary).fails else []
+            yield "to export", billow_command("export", folder, "--out", file, *flags)
     with suppress(ConfigError, OSError, ValueError):  # the folder is damaged
         config = read_run_config(folder)
         inline = json.loads((folder / "manifest.json").read_text()).get("inline")
