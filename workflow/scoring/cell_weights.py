@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
+from numpy.lib.stride_tricks import sliding_window_view
 
 from workflow.data.abilities.transform_abilities import NamesParameters, ResamplesAxes, supports
 from workflow.data.arrays import scratch
@@ -21,6 +22,8 @@ from workflow.scoring.field_scores import Cells
 LATITUDE = re.compile(r"(.*_)?lat(itude)?s?(_.*)?", re.I)
 LEVELS = re.compile(r".*(lev|depth|height|layer|pres|isobaric|sigma|altitude).*|pfull|s_rho", re.I)
 MEASURE = re.compile(r"(cell_?|t)?(area|volume|weight)s?|areacell[aoru]|volcello|gw", re.I)
+GAP = 1.5  # times the usual step, on a grid whose steps change smoothly
+SCATTERS = 5  # of the steps about the usual one, that a gap must exceed besides
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -110,21 +113,28 @@ def _is(dimension: Dimension, kind: str, names: re.Pattern[str]) -> bool:
     return bool(names.fullmatch(dimension.name)) if is_open else dimension.kind == kind
 
 
+def coordinates_of(dimension: Dimension) -> Array | None:
+    """Return those of the cells or of their edges, in the order of the arrays, if it has any."""
+    if dimension.origin is not None and dimension.spacing:
+        places = dimension.origin + dimension.spacing * np.arange(dimension.size)
+        return places[::-1] if dimension.values else places  # they are read as they decrease
+    if len(dimension.values) >= max(1, dimension.size) and not isinstance(dimension.values[0], str):
+        return np.array(dimension.values, np.float64)
+    return None
+
+
 def _widths(dimension: Dimension) -> Array | None:
     """Return the relative sizes of the cells along an axis, or None if they are equal."""
     if sizes := dimension.sizes:
         return np.array(sizes) if max(sizes) > (1 + TOLERANCE) * min(sizes) else None
-    if dimension.origin is not None and dimension.spacing:
-        places = dimension.origin + dimension.spacing * np.arange(dimension.size)
-        places = places[::-1] if dimension.values else places  # they are read as they decrease
-        widths = None
-    elif len(dimension.values) >= dimension.size and not isinstance(dimension.values[0], str):
-        places = np.array(dimension.values, np.float64)
-        has_edges = len(places) > dimension.size
-        widths = np.abs(np.diff(places) if has_edges else np.gradient(places))
-        places = (places[1:] + places[:-1]) / 2 if has_edges else places
-    else:
+    if (places := coordinates_of(dimension)) is None:
         return None
+    widths = None
+    if len(places) > dimension.size:  # they are the edges
+        widths = np.abs(np.diff(places))
+        places = (places[1:] + places[:-1]) / 2
+    elif not dimension.spacing:
+        widths = _widths_around(places)
     if _is(dimension, "latitude", LATITUDE) and np.abs(places).max() <= 90.001:
         factors = np.cos(np.radians(places)).clip(0)
     elif dimension.axis == "r" and dimension.spacing:
@@ -132,3 +142,23 @@ def _widths(dimension: Dimension) -> Array | None:
     else:
         return widths
     return np.asarray(factors if widths is None else factors * widths)
+
+
+@np.errstate(all="ignore")
+def _widths_around(centres: Array) -> Array:
+    """Return the mean of the steps to each cell's neighbours, except for steps across a gap.
+
+    The usual step is the median of five. Where the steps only grow or only shrink, as on a
+    stretched grid, that is the step itself. The jump of longitudes at the date line is a gap too.
+    """
+    steps = np.abs(np.diff(centres))
+    if len(steps) < 3:
+        return np.asarray(np.abs(np.gradient(centres)))
+    outer, second, third = steps[[0, -1]], steps[[1, -2]], steps[[2, -3]]
+    low, high = np.fmin(outer, second * np.fmax(1, second / third))  # what the next two suggest
+    usual = np.median(sliding_window_view(np.r_[low, low, steps, high, high], 5), axis=1)
+    excess = np.log(steps / usual)
+    is_gap = excess > np.log(GAP) + SCATTERS * np.median(np.abs(excess))
+    sides = sliding_window_view(np.pad(np.where(is_gap, np.nan, steps), 1, "edge"), 2)
+    widths = np.nansum(sides, axis=1) / np.isfinite(sides).sum(axis=1)
+    return np.asarray(np.where(np.isnan(widths), np.r_[usual, usual[-1]], widths))
