@@ -1,12 +1,13 @@
 """`billow evaluate --coarse` scores a cheaper solver from the same start, at the same times."""
 
+import time
+
 import numpy as np
 import pytest
 import torch
 
 import billow
 from workflow.commands.cli.app import main
-from workflow.scoring.resampling import AxisResampler, fitted_axes, resampled
 
 FINE, COARSE = (16, 24), (8, 12)
 OUTPUTS, DT = 13, 0.5
@@ -18,8 +19,9 @@ def flow(grid, t, speed=1.0, phase=0.0):
     return (1 + y**3) * np.sin(2 * np.pi * (2 * x - 0.1 * speed * t) + phase)
 
 
-def simulate(grid=FINE, speed=1.0, phase=0.0, times=None, length=6.0, name="u"):
+def simulate(grid=FINE, speed=1.0, phase=0.0, times=None, length=6.0, name="u", sleep_s=0.0):
     for t in DT * np.arange(OUTPUTS) if times is None else times:
+        time.sleep(sleep_s)
         yield {name: flow(grid, t, speed, phase), "time": t, "spacing": length / np.array(grid)}
 
 
@@ -99,7 +101,11 @@ def test_the_solver_is_scored_at_the_times_of_the_model(tmp_path, window, overri
     expected = [vrmse(flow(FINE, n * DT, 0.9), flow(FINE, n * DT)) for n in outputs]
     errors = [errors["coarse"] for errors in found["coarse"]["steps"].values()]
     assert errors == pytest.approx(expected, rel=1e-4)
-    assert found["cost"]["coarse"]["seconds"] > 0
+
+
+def test_a_coarse_solver_that_is_given_as_a_config_is_timed(run):
+    coarse = {"source": source(grid=COARSE, sleep_s=0.005)}
+    assert billow.evaluate(run, {"source": source()}, coarse=coarse)["cost"]["coarse"]["seconds"]
 
 
 def test_each_member_has_its_own_coarse_run(run):
@@ -137,24 +143,11 @@ def test_each_simulation_needs_one_coarse_run(run, fine, coarse):
         billow.evaluate(run, [on] * fine, coarse=[cheap] * coarse)
 
 
-PLACES = {
-    "centres": lambda n: (np.arange(n) + 0.5) / n,
-    "first": lambda n: np.arange(n) / n,
-    "ends": lambda n: np.linspace(0, 1, n),
-}
-
-
-@pytest.mark.parametrize("sizes", [(8, 16), (9, 20), (7, 7)])
-@pytest.mark.parametrize(
-    ("periodic", "place"), [(True, "centres"), (True, "first"), *((False, p) for p in PLACES)]
-)
-def test_a_resolved_field_loses_nothing_wherever_its_values_lie(periodic, place, sizes):
-    points = map(PLACES[place], sizes)
-    coarse, fine = ((np.sin(6 * np.pi * x + 1) if periodic else x**3 - x)[None] for x in points)
-    axes = fitted_axes(coarse, fine, ..., [AxisResampler(sizes[1], periodic)])
-    np.testing.assert_allclose(resampled(coarse, axes), fine, atol=1e-12)
-
-
-def test_land_does_not_spread_into_the_sea():
-    coarse = np.array([[np.nan, np.nan, 5.0, 5.0, 5.0, np.nan]])
-    np.testing.assert_allclose(resampled(coarse, [AxisResampler(12, periodic=False)]), 5)
+def test_the_coarse_solver_may_have_another_unit(run, tmp_path):
+    fine, coarse = write(tmp_path / "f.bp5"), tmp_path / "c.bp5"
+    units = {"u": billow.Unit(si=0.01)}
+    with billow.Writer(coarse, spacing=tuple(6 / np.array(COARSE)), units=units) as writer:
+        for step in range(OUTPUTS):
+            writer.write(step, time=step * DT, fields={"u": 100 * flow(COARSE, step * DT)})
+    found = billow.evaluate(run, fine, coarse=coarse, out=tmp_path / "e")["coarse"]
+    assert found["steps"][12]["coarse"] < 1e-5

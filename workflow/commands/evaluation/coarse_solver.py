@@ -10,15 +10,15 @@ from typing import Any
 
 import numpy as np
 
-from workflow.commands.evaluation.coarse_outputs import CoarseOutput, CoarseSeries, cells_of
-from workflow.data.abilities.network_traits import NetworkTraits
+from workflow.commands.evaluation.coarse_outputs import CoarseSeries, Output, TrueOutputs
+from workflow.commands.evaluation.coarse_preparation import Preparation, preparations, unusable
 from workflow.data.contract.comparison import TIME_TOLERANCE
-from workflow.data.types import Array, Box
+from workflow.data.protocols import Transform
+from workflow.data.types import Array, Box, Dropped
 from workflow.data.windows.trajectories import PlacedStep
 from workflow.errors import ConfigError, DataError
 from workflow.scoring.cost import describe_grid
-from workflow.scoring.field_scores import TrueField
-from workflow.scoring.resampling import AxisResampler, fitted_axes, resampled
+from workflow.scoring.field_scores import Cells, TrueField
 from workflow.scoring.rollouts import Scored
 from workflow.scoring.scores import counted, verdict
 
@@ -27,8 +27,11 @@ ONE_EACH = "--coarse needs one series for each of --on, in the same order."
 SHOWN_STEPS = 8
 
 
+Targets = Mapping[int, Array | Dropped]  # by box
+
+
 class _CoarseRun:
-    """The coarse outputs of one simulation, on the fine grid.
+    """The coarse outputs of one simulation, prepared like the test data.
 
     Args:
         outputs: Its own.
@@ -36,34 +39,59 @@ class _CoarseRun:
         step_s: The simulated time of a model step.
 
     Attributes:
-        start: The first output.
-        start_errors: Its VRMSE, for each box and channel that varies.
+        grid: That of the solver.
+        start_errors: The VRMSE of its first output, for each box and channel that varies.
     """
 
-    def __init__(self, outputs: Iterator[CoarseOutput], where: object, step_s: float) -> None:
+    _preparation: Preparation
+    _start_targets: Targets
+
+    def __init__(self, outputs: Iterator[Output], where: object, step_s: float) -> None:
         self._outputs = outputs
         self._where = where
         self._tolerance_s = TIME_TOLERANCE * step_s
         start = next(outputs, None)
         if start is None:
             raise DataError(f"{where} lacks a simulation of --on. Give it the same members.")
-        self.start = self._latest = start
+        box = start[0].box
+        self.grid = (box.domain.shape if box.domain else box.extent)[::-1]
         self.start_errors: list[float] = []
+        self._latest = start
+        self._start_s = self._time_s = start[0].time_s
         self._advanced = 0  # outputs since the start
-        self._axes: list[AxisResampler] = []
-        self._fine: Array | None = None  # of the latest output
+        self._targets: Targets = {}  # of the latest output
 
     @property
     def interval_s(self) -> float:
         """The mean simulated time between its outputs so far."""
-        return (self._latest.time_s - self.start.time_s) / self._advanced
+        return (self._time_s - self._start_s) / self._advanced
 
-    def check_start_time(self, time_s: float) -> None:
-        if abs(self.start.time_s - time_s) > self._tolerance_s:
+    def begin(
+        self, ways: Sequence[Preparation], start: Output, first: Output, box: Box, scored: Scored
+    ) -> None:
+        """Take the true start and first step, and keep the preparation that gives that best."""
+        if abs(self._start_s - start[0].time_s) > self._tolerance_s:
             raise DataError(
-                f"{self._where} starts at time {self.start.time_s:g}, but the test data at "
-                f"{time_s:g}. Both must start from the same state, at the same time."
+                f"{self._where} starts at time {self._start_s:g}, but the test data at "
+                f"{start[0].time_s:g}. Both must start from the same state, at the same time."
             )
+        own_start = self._latest
+        self.advance(first[0].time_s, 1)
+        found, failures = [], []
+        for way in ways:
+            try:
+                at_start, targets = way(own_start, start), way(self._latest, first)
+                error = np.nansum(scored.field.vrmse(self._target(targets, box, scored.truth)))
+                found.append((error, way, at_start, targets))
+            except Exception as e:  # a user's transform may raise anything on another grid
+                failures.append(e)
+        if not found:
+            raise failures[0]
+        _, self._preparation, self._start_targets, self._targets = min(found, key=lambda f: f[0])
+
+    def score_start(self, box: Box, start: Array, cells: Cells) -> None:
+        errors = TrueField(start, cells).vrmse(self._target(self._start_targets, box, start))
+        self.start_errors += errors[~np.isnan(errors)].tolist()
 
     def check_start_state(self) -> None:
         """Refuse a start that is no closer to the true one than its mean is."""
@@ -75,39 +103,37 @@ class _CoarseRun:
 
     def advance(self, time_s: float, steps: int) -> None:
         """Go on to the output at a time."""
-        while self._latest.time_s < time_s - self._tolerance_s:
+        while self._time_s < time_s - self._tolerance_s:
             following = next(self._outputs, None)
             if following is None:
                 advice = f", or set --rollout to {steps - 1}" if steps > 1 else ""
                 raise DataError(
-                    f"{self._where} ends at time {self._latest.time_s:g}, but step {steps} of the "
+                    f"{self._where} ends at time {self._time_s:g}, but step {steps} of the "
                     f"rollout is at {time_s:g}. Run the solver for longer{advice}."
                 )
-            self._latest, self._fine = following, None
+            self._latest, self._time_s, self._targets = following, following[0].time_s, {}
             self._advanced += 1
-        if self._latest.time_s > time_s + self._tolerance_s:
+        if self._time_s > time_s + self._tolerance_s:
             raise DataError(
                 f"{self._where} has no output at time {time_s:g}; its next one is at "
-                f"{self._latest.time_s:g}. Write it at the times of the test data."
+                f"{self._time_s:g}. Write it at the times of the test data."
             )
 
-    def begin(self, box: Box, traits: NetworkTraits, start: Array, first: Scored) -> None:
-        """Score a box's start. That chooses the interpolation or, if uniform, its `first` step."""
-        field = TrueField(start, first.field.cells)
-        if not self._axes:
-            grid = self.start.fine_grid(box, self._where)
-            axes = [*map(AxisResampler, grid, traits.periodic_axes(len(grid)))]
-            is_uniform = np.isnan(field.own_spread).all()
-            coarse, fine = (self._latest, first.truth) if is_uniform else (self.start, start)
-            self._axes = fitted_axes(coarse.values, fine, cells_of(box), axes)
-        errors = field.vrmse(resampled(self.start.values, self._axes)[cells_of(box)])
-        self.start_errors += errors[~np.isnan(errors)].tolist()
+    def latest(self, true: Output, box: Box, truth: Array) -> Array:
+        """Return the latest output as the target of a box."""
+        self._targets = self._targets or self._preparation(self._latest, true)
+        return self._target(self._targets, box, truth)
 
-    def latest(self, box: Box) -> Array:
-        """Return the latest output in a box of the fine grid."""
-        if self._fine is None:
-            self._fine = resampled(self._latest.values, self._axes)
-        return np.asarray(self._fine[cells_of(box)])
+    def _target(self, targets: Targets, box: Box, truth: Array) -> Array:
+        target = targets[box.index]
+        if isinstance(target, Dropped):
+            raise unusable(target, self._where)
+        if target.shape != truth.shape:
+            raise DataError(
+                f"{self._where} gives fields of the shape {target.shape}, but the test data "
+                f"{truth.shape}. Only fields on the simulation's grid can be compared."
+            )
+        return target
 
 
 class CoarseComparison:
@@ -117,21 +143,37 @@ class CoarseComparison:
 
     Args:
         series: One for each series of the test data.
-        traits: Those of the network, which tell the periodic axes.
+        truth: Watches the test data.
+        chain: The model's transforms.
+        seed: Of the transforms.
         history: The number of input frames.
         step_s: The simulated time of a model step.
     """
 
     def __init__(
-        self, series: Sequence[CoarseSeries], traits: NetworkTraits, history: int, step_s: float
+        self,
+        series: Sequence[CoarseSeries],
+        truth: TrueOutputs,
+        chain: Sequence[Transform],
+        *,
+        seed: int,
+        history: int,
+        step_s: float,
     ) -> None:
         self.series = series
-        self._traits = traits
+        self._truth = truth
+        self._chain = chain
+        self._seed = seed
         self._history = history
         self._step_s = step_s
         self._runs: dict[Hashable, _CoarseRun] = {}
         self._firsts: dict[Hashable, tuple[Hashable, int]] = {}  # trajectory and position, by box
         self._errors = defaultdict[int, list[Array]](list)  # by steps: (2, channels)
+
+    @property
+    def grid(self) -> tuple[int, ...]:
+        """That of the solver."""
+        return next(iter(self._runs.values())).grid
 
     @property
     def outputs_per_step(self) -> float:
@@ -141,36 +183,37 @@ class CoarseComparison:
     def add(self, step: PlacedStep, index: int, inputs: Array, met: Sequence[Scored]) -> None:
         """Take a step of the series `index` with its "input", and the rollouts that have met it."""
         sample, box = step.sample, step.sample.box
+        true = self._truth.until(sample.member, sample.time_s)
         place = step.simulation, box.index
         trajectory, first = self._firsts.setdefault(place, (step.trajectory, step.position))
         steps = step.position - first + 1
         if step.trajectory != trajectory or met[0].steps != steps:
             return
         scored = met[0]
-        if scored.truth.shape[1:] != box.extent[::-1]:
-            raise DataError(
-                "--coarse needs a model of the simulation's own grid, but the transforms make "
-                f"{describe_grid(scored.truth.shape[1:])} of {describe_grid(box.extent[::-1])}."
-            )
-        run = self._run_of(step, index)
+        if step.simulation not in self._runs:
+            self._runs[step.simulation] = self._begin(step, index, true, scored)
+        run = self._runs[step.simulation]
         if steps == 1:
-            run.check_start_time(sample.time_s - self._history * self._step_s)
-            run.advance(sample.time_s, steps)
-            run.begin(box, self._traits, inputs[: len(scored.truth)], scored)
+            run.score_start(box, inputs[: len(scored.truth)], scored.field.cells)
         else:
             run.check_start_state()  # all boxes have begun
-            run.advance(sample.time_s, steps)
+        run.advance(sample.time_s, steps)
         model = np.mean([scored.field.vrmse(draw) for draw in scored.draws], axis=0)
-        self._errors[steps].append(np.stack([model, scored.field.vrmse(run.latest(box))]))
+        coarse = scored.field.vrmse(run.latest(true[-1], box, scored.truth))
+        self._errors[steps].append(np.stack([model, coarse]))
 
-    def _run_of(self, step: PlacedStep, index: int) -> _CoarseRun:
+    def _begin(
+        self, step: PlacedStep, index: int, true: Sequence[Output], scored: Scored
+    ) -> _CoarseRun:
         if index >= len(self.series):
             raise ConfigError(ONE_EACH)
-        if step.simulation not in self._runs:
-            series, member = self.series[index], step.sample.member
-            outputs = series.outputs_of(member.index if member else None)
-            self._runs[step.simulation] = _CoarseRun(outputs, series.path, self._step_s)
-        return self._runs[step.simulation]
+        series, sample = self.series[index], step.sample
+        start_s = sample.time_s - self._history * self._step_s
+        start = min(reversed(true), key=lambda output: abs(output[0].time_s - start_s))
+        run = _CoarseRun(series.outputs_of(sample.member), series.path, self._step_s)
+        ways = preparations(self._chain, series.path, self._seed)
+        run.begin(ways, start, true[-1], sample.box, scored)
+        return run
 
     def results(self, series: int) -> dict[str, Any]:
         """Return the entry "coarse" of vrmse.json, after so many series of test data."""
@@ -189,7 +232,7 @@ class CoarseComparison:
         at_start = [error for run in runs for error in run.start_errors]
         return {
             "version": VERSION,
-            "grid": [*runs[0].start.values.shape[1:]],
+            "grid": [*self.grid],
             "start": statistics.fmean(at_start or [math.nan]),
             "steps": steps,
         }

@@ -16,7 +16,7 @@ import numpy as np
 
 from transforms.fields import autoregressive_stage
 from workflow.commands.evaluation.checkpoint_samples import stored_held_out_samples, whole_outputs
-from workflow.commands.evaluation.coarse_outputs import CoarseSeries
+from workflow.commands.evaluation.coarse_outputs import CoarseSeries, TrueOutputs
 from workflow.commands.evaluation.coarse_solver import CoarseComparison, describe_comparison
 from workflow.commands.evaluation.evaluation_cost import (
     report_cost,
@@ -122,6 +122,9 @@ def evaluate_fields(
     config, chain = trained.config, trained.stages
     model = ModelAttributes(surrogate.model)
     target = model.target
+    truth = TrueOutputs()
+    if coarse and simulations is not None:
+        simulations = truth.watching(simulations)
     data = _select_data(trained, target, simulations)
     contract = data.contracts[0]()
     first = next(data.steps)
@@ -166,7 +169,7 @@ def evaluate_fields(
     )
     grid = whole_grid(first.sample.box, first.arrays[target].shape[1:], is_patch=data.apart)
     del first  # which may be large
-    comparison = _comparison(coarse, trained, surrogate, data) if coarse else None
+    comparison = _comparison(coarse, truth, trained, data) if coarse else None
     with ExitStack() as stack:
         for series in comparison.series if comparison else ():
             stack.enter_context(closing(series))
@@ -197,17 +200,19 @@ def evaluate_fields(
 
 
 def _comparison(
-    coarse: Sequence[Simulation], trained: TrainedRun, surrogate: Any, data: _Data
+    coarse: Sequence[Simulation], truth: TrueOutputs, trained: TrainedRun, data: _Data
 ) -> CoarseComparison:
     chain, contract = for_trained_model(trained.stages), trained.contract()
     window = autoregressive_stage(trained.stages)
     assert window is not None
-    series = [CoarseSeries(one, chain, window, contract, trained.config.seed) for one in coarse]
+    series = [CoarseSeries(one, chain, contract) for one in coarse]
     _, interval_s = data.contracts[-1]().step or (0, 0.0)
     if window.tolerance is None or window.tolerance == ANY_INTERVAL or not interval_s > 0:
         raise ConfigError("--coarse pairs outputs by their times, so the model needs a time step.")
-    traits = traits_of(surrogate.network)
-    return CoarseComparison(series, traits, data.history, data.stride * interval_s)
+    step_s = data.stride * interval_s
+    return CoarseComparison(
+        series, truth, chain, seed=trained.config.seed, history=data.history, step_s=step_s
+    )
 
 
 def _select_data(
