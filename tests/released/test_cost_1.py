@@ -13,7 +13,9 @@ RELEASED = Path(__file__).parent
 def test_a_stored_cost_opens_whole():
     stored = json.loads((RELEASED / "cost-1/cost.json").read_text())
     cost = StepCost.from_stored(stored)
-    assert cost.to_stored() == stored
+    assert (cost.grid, cost.outputs, cost.from_files) == ((256, 256), 4, False)
+    assert cost.model == (0.068, "CPU, 1 thread", True, None)
+    assert cost.simulation == (0.0256, "node1, 1 process", False, None)
     assert "4 outputs, the simulation took 25.6 ms (node1, 1 process)" in cost.sentences()[1]
 
 
@@ -24,6 +26,6 @@ def test_a_stored_verdict_keeps_its_spread():
     assert "from 0.012 to 0.071 in 16 regions" in " ".join(verdict.sentences())
 
 
-def test_only_the_third_format_of_the_steps_has_a_pace():
-    assert StepRange(RELEASED / "steps-3/live.sst").stored_pace() == (0.25, "node1")
+def test_the_steps_have_a_pace_from_their_third_format():
+    assert StepRange(RELEASED / "steps-3/live.sst").stored_pace() == (0.25, "node1", None, 0.0)
     assert StepRange(RELEASED / "steps-2/live.sst").stored_pace() is None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -11,7 +10,7 @@ from workflow.config.source import SourceConfig
 from workflow.driver.context import DataContext
 from workflow.errors import DataError
 from workflow.ingest.ensemble.history import read_history
-from workflow.scoring.cost import StepCost, Timing, describe_threads
+from workflow.scoring.cost import StepCost, Timing, describe_hosts, describe_threads
 from workflow.scoring.scores import counted
 from workflow.state.journal import Event
 from workflow.state.journal_reader import events_reversed
@@ -29,7 +28,7 @@ def step_cost(run: DataContext) -> StepCost | None:
     cost = replace(rollouts.cost, model=rollouts.cost.model._replace(on=on))
     if _reads_files(run.config.source):
         return replace(cost, from_files=True)
-    return replace(cost, simulation=_simulation_time(run, cost.outputs))
+    return _with_simulation(cost, run)
 
 
 def _reads_files(source: SourceConfig) -> bool:
@@ -40,11 +39,12 @@ def _reads_files(source: SourceConfig) -> bool:
     return not source.simulation_can_wait
 
 
-def _simulation_time(run: DataContext, outputs: int) -> Timing | None:
+def _with_simulation(cost: StepCost, run: DataContext) -> StepCost:
     """Prefer what the simulation's own process has measured to what the readers have seen."""
     source = run.config.source
     if source.ensemble is not None:
-        return _member_time(run.folder, outputs)
+        paces = [member.pace for member in read_history(run.folder).members if member.pace]
+        return cost.with_paces(paces, cost.outputs, "1 member")
     if source.contact is not None:
         pace = StepRange(source.contact).stored_pace(since_s=run.began)
         processes = ""
@@ -53,25 +53,12 @@ def _simulation_time(run: DataContext, outputs: int) -> Timing | None:
         ranks = len(_last_event(run.folder, "producer/start").get("ranks", ()))
         processes = counted(ranks, "rank") if ranks else "1 process"
     if pace is not None:
-        return Timing.of_pace(pace, outputs, processes)
+        return cost.with_paces([pace], cost.outputs, processes)
     if (interval_s := run.meter.free_interval_s()) is None:
-        return None
-    hosts = sorted({sample.box.host or "" for sample in run.validator.windows.samples()})
-    seen = Pace(interval_s, _describe_hosts(hosts))
-    return Timing.of_pace(seen, outputs, processes)._replace(estimated=True)
-
-
-def _member_time(folder: Path, outputs: int) -> Timing | None:
-    paces = [member.pace for member in read_history(folder).members if member.pace]
-    if not paces:
-        return None
-    hosts = _describe_hosts(sorted({pace.computed_on for pace in paces}))
-    mean = Pace(statistics.fmean(pace.compute_s for pace in paces), hosts)
-    return Timing.of_pace(mean, outputs, "1 member")
-
-
-def _describe_hosts(hosts: list[str]) -> str:
-    return "".join(hosts) if len(hosts) <= 1 else counted(len(hosts), "host")
+        return cost
+    hosts = (sample.box.host or "" for sample in run.validator.windows.samples())
+    on = describe_hosts(hosts, processes)
+    return replace(cost, simulation=Timing(cost.outputs * interval_s, on, estimated=True))
 
 
 def _last_event(folder: Path, name: str) -> Event:

@@ -1,39 +1,57 @@
 """The time of a model step on the whole grid, beside that of the simulation for its interval.
 
-These times are only reported. They decide no other result.
+These times are only reported, and decide no other result. They are compared only if both can be
+trusted.
 """
 
 from __future__ import annotations
 
 import math
+import os
 import statistics
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from workflow.data.types import Box
 from workflow.errors import sanitise_text
+from workflow.migrations.costs import current_cost
 from workflow.scoring.scores import TIE, counted
-from workflow.system.output_timer import Pace
+from workflow.system.output_timer import Pace, core_wait_s
 
-VERSION = 1
+VERSION = 2
+BUSY = 0.25  # the share of a time that may be spent in waiting for a core
+HANDOVER_S, HANDOVER_CELL_S = 3e-3, 5e-8  # the most that a finished output takes, and each cell
+LONG_SET_UP = 3  # times the rest of a simulation
+TIMED = 32  # predictions of one size
 
 
 class Timing(NamedTuple):
-    """A duration, what it ran `on` as far as that is known, and whether it is only `estimated`."""
+    """A duration.
+
+    Attributes:
+        seconds: The wall time.
+        on: What it ran on, as far as that is known.
+        estimated: Whether it was derived from another time.
+        busy: Whether much of it was spent in waiting for a core; None if unknown.
+    """
 
     seconds: float
     on: str = ""
     estimated: bool = False
+    busy: bool | None = False
 
-    @classmethod
-    def of_pace(cls, pace: Pace, outputs: float, processes: str = "") -> Timing:
-        """Return the time of a simulation for so many outputs."""
-        on = ", ".join(filter(None, [pace.computed_on, processes]))
-        return cls(outputs * pace.compute_s, on)
+    @property
+    def doubt(self) -> str:
+        """Why it cannot be trusted, or ""."""
+        if self.busy:
+            return "was measured on a busy machine"
+        if self.estimated:
+            return "is only an estimate"
+        return "may have been measured on a busy machine" if self.busy is None else ""
 
     def __str__(self) -> str:
         duration = f"{self.seconds:.3g} s" if self.seconds >= 0.9995 else ""
@@ -52,6 +70,7 @@ class StepCost:
         model: One step of one state.
         simulation: The same outputs, if their time is known.
         from_files: Whether the data was read from files.
+        computed_at_once: Whether the simulation seems to have only handed over finished outputs.
     """
 
     grid: tuple[int, ...]
@@ -59,19 +78,44 @@ class StepCost:
     model: Timing
     simulation: Timing | None = None
     from_files: bool = False
+    computed_at_once: bool = False
+
+    def with_paces(self, paces: Sequence[Pace], outputs: float, processes: str = "") -> StepCost:
+        """Add the time of so many outputs, from the paces of one simulation or several members.
+
+        A set-up that dwarfs outputs of nearly no time may have computed them all.
+        """
+        handover_s = HANDOVER_S + HANDOVER_CELL_S * math.prod(self.grid)
+        timed = [pace for pace in paces if not _hands_over(pace, handover_s)]
+        if 2 * len(timed) < len(paces):
+            return replace(self, computed_at_once=True)
+        if not timed:
+            return self
+        seconds = statistics.fmean(pace.compute_s for pace in timed)
+        waits_s = [pace.core_wait_s for pace in timed if pace.core_wait_s is not None]
+        busy = statistics.fmean(waits_s) > BUSY * seconds if waits_s else None
+        on = describe_hosts((pace.computed_on for pace in timed), processes)
+        return replace(self, simulation=Timing(outputs * seconds, on, busy=busy))
 
     def sentences(self) -> list[str]:
         """State both times, and which is shorter."""
         own = f"A model step on {describe_grid(self.grid)} takes {self.model}."
         if self.simulation is None:
-            why = "its data came from files" if self.from_files else "it could not be measured"
-            return [f"{own} The simulation's time is unknown, as {why}."]
-        return [own, self.compared_with("simulation", self.simulation)]
+            return [f"{own} {self.comparison('simulation')}"]
+        return [own, self.comparison("simulation")]
 
-    def compared_with(self, solver: str, timing: Timing) -> str:
-        """State the time of a solver for the interval of a model step, and which is faster."""
+    def comparison(self, solver: str) -> str:
+        """State the time of the simulation, by this name, and which is faster or why neither is."""
+        if (timing := self.simulation) is None:
+            why = "its data came from files" if self.from_files else "it could not be measured"
+            if self.computed_at_once:
+                why = "it seems to compute many outputs at once, which looks like its set-up"
+            return f"The {solver}'s time is unknown, as {why}."
         interval = counted(self.outputs, "output")
         text = f"For that interval, {interval}, the {solver} took {timing}."
+        for name, doubt in (("model", self.model.doubt), (solver, timing.doubt)):
+            if doubt:
+                return f"{text} The times are not compared, as that of the {name} {doubt}."
         ratio = self.model.seconds / timing.seconds
         if ratio > TIE:
             return f"{text} The model is SLOWER than the {solver}, by a factor of {ratio:.1f}."
@@ -88,12 +132,14 @@ class StepCost:
             "model": self.model._asdict(),
             "simulation": self.simulation._asdict() if self.simulation else None,
             "from_files": self.from_files,
+            "computed_at_once": self.computed_at_once,
         }
 
     @classmethod
     def from_stored(cls, stored: Any) -> StepCost | None:
         """Invert `to_stored`. Return None for anything else."""
         try:
+            stored = current_cost(stored)
             if stored["version"] != VERSION:
                 return None
             return cls(
@@ -102,37 +148,63 @@ class StepCost:
                 model=_stored_timing(stored["model"]),
                 simulation=_stored_timing(stored["simulation"]) if stored["simulation"] else None,
                 from_files=bool(stored["from_files"]),
+                computed_at_once=bool(stored["computed_at_once"]),
             )
         except LookupError, TypeError, ValueError, OverflowError:
             return None
+
+
+def _hands_over(pace: Pace, handover_s: float) -> bool:
+    own_s = pace.compute_s - (pace.core_wait_s or 0.0)
+    return own_s < handover_s and pace.set_up_s > LONG_SET_UP * own_s
 
 
 def _stored_timing(stored: Any) -> Timing:
     seconds = float(stored["seconds"])
     if not 0 < seconds < math.inf:
         raise ValueError(f"{seconds} is no duration")
-    return Timing(seconds, sanitise_text(stored["on"])[:200], bool(stored["estimated"]))
+    busy = None if stored["busy"] is None else bool(stored["busy"])
+    return Timing(seconds, sanitise_text(stored["on"])[:200], bool(stored["estimated"]), busy)
 
 
 class StepTimer:
-    """Times the predictions of single states that are made anyway."""
+    """Times the first predictions of single states that are made anyway."""
 
     def __init__(self) -> None:
-        self._seconds = defaultdict[int, list[float]](list)  # by the number of cells
+        self._times = defaultdict[int, list[Timing]](list)  # by the number of cells
 
     @contextmanager
     def timing(self, samples: int, grid: Sequence[int]) -> Iterator[None]:
         """Enclose a prediction. A batch says little about a single state, and is left out."""
+        if samples != 1 or len(self._times[math.prod(grid)]) == TIMED:
+            yield
+            return
+        before = _core_waits_s()
         began = time.perf_counter()
         yield
-        if samples == 1:
-            self._seconds[math.prod(grid)].append(time.perf_counter() - began)
+        seconds = time.perf_counter() - began
+        waits_s = [wait_s - before.get(thread, 0.0) for thread, wait_s in _core_waits_s().items()]
+        busy = max(waits_s) > BUSY * seconds if waits_s else None
+        self._times[math.prod(grid)].append(Timing(seconds, busy=busy))
 
     def result(self, grid: Sequence[int]) -> Timing:
-        """Return the median of the largest predictions, scaled to a grid by its cells."""
-        cells = max(self._seconds)
-        seconds = statistics.median_low(self._seconds[cells])
-        return Timing(seconds * math.prod(grid) / cells, estimated=cells != math.prod(grid))
+        """Return the median of the largest predictions, scaled to a grid by its cells.
+
+        A single prediction includes the network's set-up, so it gives only an estimate.
+        """
+        cells = max(self._times)
+        times = sorted(self._times[cells], key=lambda one: one.seconds)
+        median = times[(len(times) - 1) // 2]
+        estimated = cells != math.prod(grid) or len(times) == 1
+        return median._replace(
+            seconds=median.seconds * math.prod(grid) / cells, estimated=estimated
+        )
+
+
+def _core_waits_s() -> dict[str, float]:
+    """Read all threads, because a prediction waits for the slowest."""
+    waits_s = {one: core_wait_s(f"self/task/{one}") for one in os.listdir("/proc/self/task")}
+    return {thread: wait_s for thread, wait_s in waits_s.items() if not math.isnan(wait_s)}
 
 
 def whole_grid(box: Box, grid: Sequence[int], *, is_patch: bool = False) -> tuple[int, ...]:
@@ -149,6 +221,13 @@ def whole_grid(box: Box, grid: Sequence[int], *, is_patch: bool = False) -> tupl
 def describe_grid(grid: Sequence[int]) -> str:
     """Return a text such as "64x128 cells"."""
     return f"{'x'.join(map(str, grid))} cells"
+
+
+def describe_hosts(hosts: Iterable[str], processes: str = "") -> str:
+    """Return what a simulation has run on."""
+    names = {*hosts}
+    where = "".join(names) if len(names) <= 1 else counted(len(names), "host")
+    return ", ".join(filter(None, [where, processes]))
 
 
 def describe_threads(device: str, threads: int) -> str:

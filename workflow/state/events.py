@@ -32,7 +32,7 @@ EVENTS = {
     "ensemble/batch": "For steering: a micro-batch's `iterations`, and its `loss` or `losses`.",
     "ensemble/member": "A `member` has changed its state. Its first event has its `parameters`.",
     "ensemble/output": "An output of a `member` became an `iteration` of the run. `compute_s` is "
-    "the member's mean time for one so far, if known.",
+    "the member's mean time for one so far, if known, with `core_wait_s` and `set_up_s`.",
     "ensemble/queued": "A `member` is waiting for its launcher to start it.",
     "ensemble/rewind": "A resume has undone the members' outputs `after` an iteration.",
     "fault/inject": "One of the config's `faults` sent a `signal` to a `node`.",
@@ -87,7 +87,8 @@ EVENTS = {
     "producer/dropped": "The producer dropped the `boxes` of an output.",
     "producer/end": "The producer has `ended` or was `stopped`, as `value` says.",
     "producer/iteration": "The producer has written an output with these `boxes`. `compute_s` is "
-    "its mean time for one so far, without waits.",
+    "its mean time for one so far, without waits for the run. `core_wait_s` is the part in which "
+    "it had no core, and `set_up_s` the time that the mean leaves out, for each output.",
     "producer/load": "The producer's process is loading its code.",
     "producer/lost": f"The simulation is gone. {_CAUSE}",
     "producer/restart": "The producer is started again, as a new `epoch`.",

@@ -34,6 +34,8 @@ def in_folder(tmp_path, monkeypatch):
 def clock(monkeypatch):
     real = time.perf_counter
     monkeypatch.setattr(time, "perf_counter", lambda: CLOCK[0] + 1e-6 * real())
+    for module in ("workflow.system.output_timer", "workflow.scoring.cost"):
+        monkeypatch.setattr(f"{module}.core_wait_s", lambda thread="": 0.0)
 
 
 def frames(seed=0):
@@ -46,6 +48,10 @@ def simulate(seed, sleep_s=0.0):
         CLOCK[0] += SOLVER_S if t > 1 else 100  # it compiles its kernels
         time.sleep(sleep_s)
         yield {"u": u}
+
+
+def simulate_at_once(seed):
+    return [*simulate(seed)]
 
 
 class Costly(torch.nn.Conv2d):
@@ -87,6 +93,9 @@ def test_a_step_of_the_whole_grid_is_compared_with_the_same_interval(stride, ove
     assert evaluated == json.loads(Path("scores/cost.json").read_text())
     assert evaluated["model"]["estimated"] == ("tiles" in str(overrides))
 
+    verdict = f"SLOWER than the simulation, by a factor of {6.4 / stride:.1f}"
+    if evaluated["model"]["estimated"]:
+        verdict = "The times are not compared, as that of the model is only an estimate."
     texts = [capsys.readouterr().out, repr(run)]
     print_summary(run.summary, run.folder)
     texts.append(capsys.readouterr().out)
@@ -95,7 +104,30 @@ def test_a_step_of_the_whole_grid_is_compared_with_the_same_interval(stride, ove
     for text in texts:
         assert "on 12x16 cells" in text
         assert "192 ms (CPU, " in text
-        assert f"SLOWER than the simulation, by a factor of {6.4 / stride:.1f}" in text
+        assert verdict in text
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.parametrize("ensemble", [None, {"members": 3}], ids=str)
+@pytest.mark.medium
+def test_a_solver_that_computes_all_outputs_at_once_has_no_time(ensemble, capsys):
+    settings = config(producer={"use": f"{__name__}:simulate_at_once"}, ensemble=ensemble)
+    run = billow.run(settings, out="run", inline=True)
+    assert run.summary["cost"]["simulation"] is None
+    texts = [repr(run)]
+    for data in ([], [{"seed": 1, "source": settings["source"]}]):
+        billow.evaluate(run, *data, out=f"scores{len(data)}")
+        texts.append(capsys.readouterr().out)
+    assert all("seems to compute many outputs at once" in text for text in texts)
+
+
+@pytest.mark.usefixtures("clock")
+@pytest.mark.medium
+def test_evaluate_gives_the_factor_of_the_run(monkeypatch, capsys):
+    run = billow.run(config(), out="run", inline=True)
+    monkeypatch.setattr(f"{__name__}.CELL_S", CELL_S / 100)
+    billow.evaluate(run, out="scores")
+    assert "SLOWER than the simulation, by a factor of 6.4" in capsys.readouterr().out
 
 
 @pytest.mark.medium

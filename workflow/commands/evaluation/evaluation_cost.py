@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import statistics
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
@@ -16,27 +15,31 @@ from workflow.system.output_timer import Pace
 from workflow.system.progress import Progress
 
 
-def _simulated_time(reports: Sequence[ReadReport], outputs: float) -> Timing | None:
-    """Return the time for so many outputs of the configs that this command has simulated."""
-    paces = [pace for report in reports for pace in report.paces.values()]
-    if not paces:
-        return None
-    mean = Pace(statistics.fmean(pace.compute_s for pace in paces), paces[0].computed_on)
-    return Timing.of_pace(mean, outputs)
+def _paces(reports: Sequence[ReadReport]) -> list[Pace]:
+    """Return those of the configs that this command has simulated."""
+    return [pace for report in reports for pace in report.paces.values()]
 
 
 def with_simulation(cost: StepCost, reports: Sequence[ReadReport], trained: TrainedRun) -> StepCost:
-    """Add the time of the test data's simulation, or else of the run's if it had the same grid."""
-    if simulated := _simulated_time(reports, cost.outputs):
-        return replace(cost, simulation=simulated)
+    """Add the time of the test data's simulation, or else of the run's if it had the same grid.
+
+    If the run has compared its own times, both are quoted, so that there is only one factor.
+    """
+    if paces := _paces(reports):
+        return cost.with_paces(paces, cost.outputs)
     summary = None if trained.checkpoint.is_file() else read_summary(trained.folder)
     of_run = StepCost.from_stored((summary or {}).get("cost"))
-    is_alike = of_run is not None and (of_run.grid, of_run.outputs) == (cost.grid, cost.outputs)
-    if of_run and is_alike and of_run.simulation:
-        on = ", ".join(filter(None, [of_run.simulation.on, "during the run"]))
-        return replace(cost, simulation=of_run.simulation._replace(on=on))
-    from_files = bool(reports) or bool(of_run and of_run.from_files)
-    return replace(cost, from_files=from_files)
+    if of_run is None or (of_run.grid, of_run.outputs) != (cost.grid, cost.outputs):
+        return replace(cost, from_files=bool(reports) or bool(of_run and of_run.from_files))
+    if of_run.simulation is None:
+        return replace(of_run, model=cost.model, from_files=bool(reports) or of_run.from_files)
+    is_compared = not (of_run.model.doubt or of_run.simulation.doubt)
+    model = _during_the_run(of_run.model) if is_compared else cost.model
+    return replace(cost, model=model, simulation=_during_the_run(of_run.simulation))
+
+
+def _during_the_run(timing: Timing) -> Timing:
+    return timing._replace(on=", ".join(filter(None, [timing.on, "during the run"])))
 
 
 def report_cost(
@@ -46,7 +49,9 @@ def report_cost(
     screen.print("\n".join(cost.sentences()))
     if comparison is None:
         return cost.to_stored()
-    coarse = _simulated_time([one.report for one in comparison.series], comparison.outputs_per_step)
+    paces = _paces([one.report for one in comparison.series])
+    alone = StepCost(grid=comparison.grid, outputs=cost.outputs, model=cost.model)
+    coarse = alone.with_paces(paces, comparison.outputs_per_step)
     unknown = "The coarse solver's time is unknown. To have it measured, give it as a config."
-    screen.print(cost.compared_with("coarse solver", coarse) if coarse else unknown)
-    return cost.to_stored() | {"coarse": coarse._asdict() if coarse else None}
+    screen.print(coarse.comparison("coarse solver") if paces else unknown)
+    return cost.to_stored() | {"coarse": coarse.to_stored()["simulation"]}

@@ -20,7 +20,7 @@ from workflow.streams.sst.routes import NUMBER, PORT, integer_attributes
 from workflow.system.output_timer import Pace, pace_fields
 
 SUFFIX = ".steps"
-VERSION = 3  # the first had no "outputs", and the second no pace
+VERSION = 4  # the first had no "outputs", the second no pace, and the third only a part of it
 OPENINGS = 16  # of the stream, whose outputs the file lists
 
 

@@ -19,7 +19,7 @@ from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.writers.layouts import LayoutBuilder
 from workflow.streams.writers.proxy import WriterSetup
 from workflow.streams.writers.simulation import SimulationWriter
-from workflow.system.output_timer import OutputTimer
+from workflow.system.output_timer import OutputTimer, process_age_s
 from workflow.system.processes import reserve_standard_descriptors
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class Writer:
         self._live = place.suffix == ".sst"
         self._closed = False
         self._owner = os.getpid()
-        self._timer = OutputTimer()
+        self._timer = OutputTimer(set_up_s=process_age_s())  # it may have computed its outputs
         self._writer: AdiosWriter | SimulationWriter
         chosen = dict(engine_parameters or {})
         if self._live:
