@@ -83,7 +83,8 @@ class StepCost:
     def with_paces(self, paces: Sequence[Pace], outputs: float, processes: str = "") -> StepCost:
         """Add the time of so many outputs, from the paces of one simulation or several members.
 
-        A set-up that dwarfs outputs of nearly no time may have computed them all.
+        A set-up that dwarfs outputs of nearly no time may have computed them all. Beside slower
+        outputs it may also be a compilation. Their time is an estimate if that doubt decides.
         """
         handover_s = HANDOVER_S + HANDOVER_CELL_S * math.prod(self.grid)
         timed = [pace for pace in paces if not _hands_over(pace, handover_s)]
@@ -95,7 +96,10 @@ class StepCost:
         waits_s = [pace.core_wait_s for pace in timed if pace.core_wait_s is not None]
         busy = statistics.fmean(waits_s) > BUSY * seconds if waits_s else None
         on = describe_hosts((pace.computed_on for pace in timed), processes)
-        return replace(self, simulation=Timing(outputs * seconds, on, busy=busy))
+        set_up_s = statistics.fmean(pace.set_up_s for pace in timed)
+        decides = seconds < TIE * self.model.seconds / outputs < seconds + set_up_s
+        estimated = decides and set_up_s > LONG_SET_UP * seconds
+        return replace(self, simulation=Timing(outputs * seconds, on, estimated, busy))
 
     def sentences(self) -> list[str]:
         """State both times, and which is shorter."""

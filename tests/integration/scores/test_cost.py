@@ -45,7 +45,7 @@ def frames(seed=0):
 
 def simulate(seed, sleep_s=0.0):
     for t, u in enumerate(frames(seed)):
-        CLOCK[0] += SOLVER_S if t > 1 else 100  # it compiles its kernels
+        CLOCK[0] += SOLVER_S * (1 if t > 1 else 8)  # it compiles its kernels
         time.sleep(sleep_s)
         yield {"u": u}
 

@@ -59,7 +59,7 @@ def moving_mesh(rng, **kind):
     u = states(rng, 40, **kind)
     for step, n in enumerate(order_of_outputs(rng, len(u))):
         mesh["u"], mesh.points[:, 2] = u[n], 0.2 * u[n]
-        mesh.field_data["mode"], mesh.field_data["TimeValue"] = [u[n, 4]], [0.5 * n]
+        mesh.field_data["mode"] = [u[n, 4]]
         mesh.save(f"mesh_{step:03}.vtu")
     return ["mesh_*.vtu", "--axes", "time"]
 

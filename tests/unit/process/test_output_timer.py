@@ -84,6 +84,12 @@ def test_a_fast_solver_is_timed_also_if_its_first_member_compiles(clocks):
     assert "SLOWER than the simulation" in COST.with_paces(paces, 1).sentences()[-1]
 
 
+def test_a_set_up_that_would_reverse_the_comparison_gives_no_factor(clocks):
+    slow_handover = pace(clocks, [3.0] + [0.005] * 29)
+    text = COST.with_paces([slow_handover], 1).sentences()[-1]
+    assert text.endswith("not compared, as that of the simulation is only an estimate.")
+
+
 def test_a_solver_that_waits_for_a_core_gives_no_factor(clocks):
     text = COST.with_paces([pace(clocks, [STEP_S] * 9, waiting=0.5)], 1).sentences()[-1]
     assert text.endswith("not compared, as that of the simulation was measured on a busy machine.")

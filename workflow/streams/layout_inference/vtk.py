@@ -288,8 +288,6 @@ def _add_graph(
         draft.section("points", "mesh")["ghosts"] = f"{place}/duplicate"
     if steady and np.ptp(_arrays(stores[-1:], f"{place}/normal")[0], axis=0)[axes].any():
         declare(records, f"{place}/normal", ["point", "component"], components=flat)
-    if moves and not (steady or has_ids):
-        draft.notes.append("the mesh moves, and the model gets its positions at the target's time")
     patches = {}
     for name in stores[-1].ask("patches_at", place):
         if not (mask := _arrays(stores, name)[-1]).all():
