@@ -6,6 +6,7 @@ import zlib
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 from typing import Any
 
 import numpy as np
@@ -44,12 +45,15 @@ class Graph:
         prescribed: Boundary conditions. For a predicted record, the records that are nonzero at the
             nodes where its values are known. It is invalid at those nodes, and its values there
             become the array "prescribed", which `NextStep` must list in `given`.
+        constant_boundary: Fail if those values change during a simulation. `init` sets this, as it
+            prescribes them only because they stay the same in its sample.
     """
 
     points: str = "mesh"
     seeds: int | None = None
     hops: int | None = None
     prescribed: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    constant_boundary: bool = False
 
     def __post_init__(self) -> None:
         if self.seeds is not None and self.seeds < 1:
@@ -128,7 +132,25 @@ class Graph:
         frame = replace(frame, connectivity=1 + zlib.crc32(made[EDGES].data))
         # Summaries are of the whole records, so that prescribed nodes are not reported as invalid.
         frame = inspect_fields(frame, meshes.components(frame, [*self.prescribed]))
-        return replace(frame, arrays={**frame.arrays, **made, **self._boundary_values(frame)})
+        made |= self._boundary_values(frame)
+        if self.constant_boundary and self.prescribed:
+            self._require_constant(frame, made[PRESCRIBED])
+        return replace(frame, arrays={**frame.arrays, **made})
+
+    def _require_constant(self, frame: Frame, values: Array) -> None:
+        """Values that begin to change may be results, which the model must not get in advance."""
+        checksum = zlib.crc32(np.ascontiguousarray(values).data)
+        simulation = frame.stream, frame.member and frame.member.index, frame.connectivity
+        if self._boundaries.setdefault(simulation, checksum) != checksum:
+            raise ConfigError(
+                f"Graph.prescribed: the values on a patch have changed by iteration "
+                f"{frame.iteration}. Remove the patches on which the solver computes them. If you "
+                "set them all, remove constant_boundary instead."
+            )
+
+    @cached_property
+    def _boundaries(self) -> dict[object, int]:
+        return {}
 
     def _mesh(self, frame: Frame, dtype: Any = None) -> dict[str, Array]:
         position, *ends = self.needs()[:3]

@@ -130,7 +130,7 @@ def train(example: str, *, quick: bool) -> list[Path]:
             changes = [f"seed={seed}", f"source.ensemble.keep_files={example == 'bump'}"]
             changes += ["limits.steps_after_end=0"] * quick
             billow_command("run", f"{example}.yaml", *changes, "--out", folder)
-            billow_command("export", folder, "--out", folder / MODEL)
+            billow_command("export", folder, "--out", folder / MODEL, "--allow-failing")
         folders.append(folder)
     return folders
 

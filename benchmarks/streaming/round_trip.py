@@ -111,7 +111,7 @@ def trained_model(folder: Path, side: int) -> tuple[Path, float]:
     (folder / "train.yaml").write_text(suggest_config(take_inventory(folder / "train.bp")))
     run = billow.run(folder / "train.yaml", "limits.max_steps=2", out=folder / "run", inline=True)
     file = folder / "model.safetensors"
-    call([sys.executable, "-m", "billow", "export", run.folder, "--out", file])
+    call([sys.executable, "-m", "billow", "export", run.folder, "--out", file, "--allow-failing"])
     model, times = billow.load_model(file), []
     torch.set_num_threads(1)
     for step in range(2 * WARM_UP):

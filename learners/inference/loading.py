@@ -45,6 +45,7 @@ from workflow.state import plugin_code
 from workflow.state.checkpoint import (
     list_checkpoints,
 )
+from workflow.state.verdict_file import VERDICT
 from workflow.system.commands import billow_command
 from workflow.system.guest import as_guest
 from workflow.system.prefixes import under
@@ -93,8 +94,8 @@ def load(
     if trust:  # otherwise it cannot call the user's transforms or normaliser
         with checking():
             plugin_code.verify_definitions(model.about, plugin_code.TRANSFORMS)
-    if failures := model.verdict.failures():
-        log.warning("%s has failed its validation. %s", path, " ".join(failures))
+    if failure := model.verdict.describe_failure(path):
+        log.warning("%s", failure)
     return model
 
 
@@ -104,13 +105,13 @@ class RunFollower:
     def __init__(self, place: Path, trust: str | tuple[str, ...], device: Device = None) -> None:
         self._place = place
         self._trust = trust
-        self._seen = list_checkpoints(place)[:1]
+        self._seen = _newest(place)
         self._device = device
         self._model = self._load()
 
     def latest(self) -> Surrogate:
         """Return the current model. A checkpoint that cannot be read leaves the earlier one."""
-        newest = list_checkpoints(self._place)[:1]
+        newest = _newest(self._place)
         if newest != self._seen:
             self._seen = newest
             try:
@@ -125,6 +126,11 @@ class RunFollower:
             checkpoint, arrays, about = contents(self._place)
             model = assemble(arrays, about, where=str(checkpoint), device=self._device)
         return replace(model, follower=self, trust=plugins.package_names(self._trust))
+
+
+def _newest(place: Path) -> list[tuple[Path, bool]]:
+    """Return the newest checkpoint, if any, and whether its verdict has followed it."""
+    return [(path, (path / VERDICT).exists()) for path in list_checkpoints(place)[:1]]
 
 
 def load_checked(

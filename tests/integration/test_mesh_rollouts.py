@@ -23,6 +23,7 @@ def test_on_ray_with_a_resume_and_all_commands(tmp_path, capsys, ray_session):
     for time in TIMES:
         files.write_time(case, time)
     config = yaml.safe_load(generate(case, capsys).read_text())
+    assert config["transforms"]["chain"][0]["constant_boundary"]
     config["transforms"]["chain"][1] |= {"unroll": 2, "validation_unroll": 3}  # as the edges' axis
     config["limits"]["steps_after_end"] = 40
     whole = billow.run(config, out=tmp_path / "whole", inline=True)

@@ -49,6 +49,11 @@ class Verdict:
         of_rollouts = self.rollout.failures() if self.rollout else []
         return [*[DIVERGED] * self.diverged, *map(describe_scores, lost), *of_rollouts]
 
+    def describe_failure(self, model: object) -> str:
+        """Return a message on the model with this name, or "" if it does not fail."""
+        failures = " ".join(self.failures())
+        return failures and sanitise_text(f"{model} has failed its validation. {failures}")
+
     def sentences(self) -> list[str]:
         """State the whole verdict."""
         found = [DIVERGED] * self.diverged

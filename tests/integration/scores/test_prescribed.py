@@ -11,8 +11,10 @@ import yaml
 
 import billow
 from tests.integration.pytorch import kit as waves
+from transforms.graph import Graph
 from workflow.commands.cli.app import main
 from workflow.commands.evaluation.checkpoint_samples import replay_samples
+from workflow.data.types import Box, Frame
 from workflow.state.checkpoint import list_checkpoints
 
 PARAMETERS = {"use": "transforms.fields:Parameters", "append_to": "input"}
@@ -128,3 +130,24 @@ def test_a_model_sees_where_a_mesh_will_be_only_if_that_is_prescribed(init, flag
         np.testing.assert_allclose(sample.arrays["positions"][2], shown, atol=1e-7)
     results = billow.evaluate("run", "mesh_*.vtu")
     assert (results["rollout"] is not None) == bool(flags)
+
+
+def test_boundary_values_that_init_took_for_constant_must_stay_so():
+    def frame(iteration, u):
+        arrays = {"mesh/position/x": [0, 1, 2], "mesh/u": u, "mesh/on_wall": [1, 0, 0]}
+        arrays |= {"mesh_edges/source": [0, 1], "mesh_edges/target": [1, 2]}
+        return Frame(
+            stream="s",
+            iteration=iteration,
+            time_s=float(iteration),
+            dt_s=1.0,
+            box=Box(index=0, offset=(), extent=()),
+            arrays={name: np.array(values, float) for name, values in arrays.items()},
+            particles={"mesh": 3},
+        )
+
+    graph = Graph(prescribed={"mesh/u": ("mesh/on_wall",)}, constant_boundary=True)
+    graph.apply(frame(0, [1, 2, 3]), None)
+    assert graph.apply(frame(1, [1, 5, 6]), None).arrays["prescribed"].tolist() == [[1, 0, 0]]
+    with pytest.raises(billow.ConfigError, match="on a patch have changed by iteration 2"):
+        graph.apply(frame(2, [4, 5, 6]), None)

@@ -136,11 +136,10 @@ def _export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     from learners.inference.checkpoint_contents import contents
 
     checkpoint, arrays, about = contents(place)
-    if not options.allow_failing and (failures := Verdict.of_header(about).failures()):
-        raise ConfigError(
-            f"{checkpoint} has failed its validation. {' '.join(failures)} Train a better model, "
-            f"or export this one with {spelled('--allow-failing')}."
-        )
+    failure = Verdict.of_header(about).describe_failure(checkpoint)
+    if failure and not options.allow_failing:
+        flag = spelled("--allow-failing")
+        raise ConfigError(f"{failure} Train a better model, or export this one with {flag}.")
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
         if options.format != FORMATS[0] or options.compresses or options.part:
             ragged.refuse_collating(model, "Export to ONNX, to TorchScript or with compression")

@@ -25,6 +25,7 @@ from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import DropReport
 from workflow.runtime.executor import Executor, InlineExecutor
+from workflow.scoring.model_verdict import Verdict
 from workflow.state.plugin_code import changed_code
 from workflow.system.process.signals import StopWaiting, stop_requests
 from workflow.system.progress import Progress
@@ -163,6 +164,8 @@ def infer(
         with changed_code(allowed=settings.allow_changed_code):
             predictor.verify(model)
         del predictor
+        if failure := Verdict.of_header(about).describe_failure(model):
+            log.warning("%s", failure)
         if "tiles" not in about:
             log.warning("%s lacks the run's tiles and output period. Export it again.", model)
         source = Source(on, chain, about, settings.wait, settings.parameters)

@@ -125,7 +125,7 @@ def suggest_declared_config(
         network = domain.network(**sizes)
     else:
         chain.insert(0, {"use": "transforms.graph:Graph", "points": mesh})
-        chain[0] |= {"prescribed": prescribed} if prescribed else {}
+        chain[0] |= {"prescribed": prescribed, "constant_boundary": True} if prescribed else {}
         chain[0] |= {"seeds": SEEDS} if has_seeds else {}
         network = _graph_network(source, mesh, sizes)
     takes_parts = mesh is None and not steady and chain[0]["use"] != CROP
