@@ -113,7 +113,7 @@ class StepCost:
         if (timing := self.simulation) is None:
             why = "its data came from files" if self.from_files else "it could not be measured"
             if self.computed_at_once:
-                why = "it seems to compute many outputs at once, which looks like its set-up"
+                why = "its long set-up may have computed many outputs at once"
             return f"The {solver}'s time is unknown, as {why}."
         interval = counted(self.outputs, "output")
         text = f"For that interval, {interval}, the {solver} took {timing}."

@@ -118,7 +118,7 @@ def test_a_solver_that_computes_all_outputs_at_once_has_no_time(ensemble, capsys
     for data in ([], [{"seed": 1, "source": settings["source"]}]):
         billow.evaluate(run, *data, out=f"scores{len(data)}")
         texts.append(capsys.readouterr().out)
-    assert all("seems to compute many outputs at once" in text for text in texts)
+    assert all("may have computed many outputs at once" in text for text in texts)
 
 
 @pytest.mark.usefixtures("clock")

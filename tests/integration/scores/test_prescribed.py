@@ -143,7 +143,7 @@ def test_boundary_values_that_init_took_for_constant_must_stay_so():
             dt_s=1.0,
             box=Box(index=0, offset=(), extent=()),
             arrays={name: np.array(values, float) for name, values in arrays.items()},
-            particles={"mesh": 3},
+            particles={"mesh": 3, "mesh_edges": 2},
         )
 
     graph = Graph(prescribed={"mesh/u": ("mesh/on_wall",)}, constant_boundary=True)

@@ -76,7 +76,7 @@ def test_an_output_costs_its_share_of_the_work(clocks, name):
 def test_work_that_looks_like_a_set_up_gives_no_time(clocks, durations, set_up_s):
     cost = COST.with_paces([pace(clocks, durations, set_up_s=set_up_s)], 1)
     assert cost.simulation is None
-    assert "it seems to compute many outputs at once" in cost.sentences()[-1]
+    assert "may have computed many outputs at once" in cost.sentences()[-1]
 
 
 def test_a_fast_solver_is_timed_also_if_its_first_member_compiles(clocks):
