@@ -1,32 +1,37 @@
 """What a config assumes about the fields, and what one output shows of that.
 
 `init` infers these settings from a short sample. A reader measures each output, because it may be
-the only process with its values. `workflow.ingest.assumption_check` judges the measurements.
+the only process with its values. Of a part of the domain, it returns the sums and the pieces of
+some lines, which the driver joins. `workflow.ingest.assumption_check` judges the measurements.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import numpy as np
 
-from workflow.data.abilities.patches import cut_sides, is_part
+from transforms import meshes
+from transforms.invalid_cells import inspect_fields
+from workflow.data.abilities.patches import is_part
+from workflow.data.protocols import Transform
 from workflow.data.types import Array, Box, Frame, Sample
 from workflow.data.windows.steps import TARGET
 from workflow.data.windows.tracks import NOW
-from workflow.ingest.sketches import projection_of
+from workflow.errors import DataError
 from workflow.scoring.domain import (
     MIN_CELLS,
     MOST_REPEATED,
     ROUNDING,
     CellSizes,
+    axis_name,
+    line_starts,
     lines_along,
     sums_of,
     weights_along_axes,
-    without_repeats,
 )
 
 # The factor by which a discontinuity exceeds the differences everywhere else, by their order. The
@@ -34,6 +39,7 @@ from workflow.scoring.domain import (
 DOMINANT = {1: 3.0, 3: 20.0}
 SMOOTHER = 3.0  # an edge must become so much by the removal of copies, if nothing else shows them
 COPIED = 0.05  # of the difference between neighbours, beyond which a cell is no copy of another
+JOINED_LINES = 32  # along each axis of a domain that is read in parts
 
 
 class Discontinuity(NamedTuple):
@@ -44,32 +50,45 @@ class Discontinuity(NamedTuple):
     repeats: int = 0  # the cells at the end that would explain it, as copies of the first ones
 
 
-class Integrals(NamedTuple):
-    """Those of the conserved channels, each with one row per channel.
+class LinePieces(NamedTuple):
+    """What a part of the domain has of the lines along one axis.
 
     Attributes:
-        sums: See `workflow.scoring.domain.sums_of`.
-        projection: See `workflow.ingest.sketches`.
+        lines: Their numbers.
+        cells: The place of the part along the axis.
+        length: That of the axis.
+        values: (channels, lines, cells).
     """
 
-    sums: Array
-    projection: Array
-
-    @property
-    @np.errstate(all="ignore")
-    def moments(self) -> Array:
-        """The weight of the valid cells, their mean and their mean square."""
-        return np.column_stack([self.sums[:, 0], self.sums[:, 1:] / self.sums[:, :1]])
+    lines: Array
+    cells: slice
+    length: int
+    values: Array
 
 
 class Evidence(NamedTuple):
-    """What one box of one output shows, on so many `axes`. The last two are by axis."""
+    """What one box of one output shows, on so many `axes`.
+
+    Attributes:
+        sums: The `sums_of` each conserved channel, if they are known.
+        discontinuities: The most dominant one, or None, along each axis that was examined.
+        uncopied: The axes whose repeated cells are no copies.
+        pieces: By axis. A part of the domain has these in place of the last two.
+    """
 
     box: Box
     axes: int
-    integrals: Integrals | None
-    discontinuities: dict[int, Discontinuity]
-    uncopied: list[int]
+    sums: Array | None
+    discontinuities: Mapping[int, Discontinuity | None]
+    uncopied: Sequence[int]
+    pieces: Mapping[int, LinePieces]
+
+
+class _Place(NamedTuple):
+    """Where a field lies in the grid that the model sees."""
+
+    grid: Sequence[int]
+    cells: Sequence[slice]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,8 +96,9 @@ class Assumptions:
     """The network's `periodic`, the settings of `Supervised`, and the layout's static inputs.
 
     Attributes:
-        of_domain: Whether they are about the whole domain, and not about each box. A box then
-            shows nothing of the axes that it divides.
+        of_domain: Whether they are about the whole domain, and not about each box.
+        records: The predicted ones, if the chain has a `NextStep`.
+        resampling: The stages after it that change the grid.
     """
 
     periodic: bool | Sequence[bool] = False
@@ -87,42 +107,70 @@ class Assumptions:
     cell_sizes: CellSizes = ()
     static: Sequence[str] = ()
     of_domain: bool = False
+    records: Sequence[str] = ()
+    resampling: Sequence[Transform] = ()
+
+    @property
+    def needs_values(self) -> bool:
+        """Whether any of them is checked on the values of the predicted fields."""
+        return bool(np.any(self.periodic) or self.conserved or any(self.repeated))
+
+    def joins(self, box: Box) -> bool:
+        """Return whether a box is judged only together with the other parts of its domain."""
+        return self.needs_values and self.of_domain and is_part(box)
+
+    def wrapped_axes(self, axes: int) -> list[int]:
+        """Return those of so many axes that are periodic, or have repeated cells."""
+        flags = np.resize(self.periodic, axes) | np.array(self.repeated or 0, bool)
+        return [*map(int, np.flatnonzero(flags))]
 
     @np.errstate(all="ignore")
     def evidence(self, made: Sample | Frame) -> Evidence | None:
         """Measure a sample, or a frame that awaits its time window, if it has predicted fields."""
-        if not (np.any(self.periodic) or self.conserved or any(self.repeated)):
+        field = self._predicted(made) if self.needs_values else None
+        if field is None or not self._fits(field):
             return None
-        stored = made.arrays.get(NOW, made.arrays.get(TARGET))
-        if stored is None or not self._fits(stored):
-            return None
-        axes = stored.ndim - 1
-        is_cut = [self.of_domain and any(cuts) for cuts in cut_sides(made.box, [True] * axes)]
-        repeated = [0 if cut else n for n, cut in zip(self.repeated, is_cut, strict=False)]
-        counts = enumerate(repeated)
-        uncopied = [i for i, n in counts if n and not _count_copies(lines_along(stored, i), [n])]
-        field = without_repeats(stored, repeated)
-        found = {}
-        for axis, wraps in enumerate(np.resize(self.periodic, axes)):
-            if wraps and not is_cut[axis] and field.shape[1 + axis] >= MIN_CELLS:
-                found[axis] = _discontinuity(lines_along(field, axis))
-        discontinuities = {axis: one for axis, one in found.items() if one is not None}
-        integrals = self._integrals(stored, made.box if any(is_cut) else None)
-        return Evidence(made.box, axes, integrals, discontinuities, uncopied)
+        box, axes = made.box, field.ndim - 1
+        wrapped = self.wrapped_axes(axes)
+        if not self.joins(box):
+            sums = self._sums(field, _Place(field.shape[1:], [slice(None)] * axes))
+            return self._judged(box, axes, sums, {i: lines_along(field, i) for i in wrapped})
+        place = _place_of(box, field.shape[1:])
+        pieces = {i: _pieces(field, place, i) for i in wrapped} if place else {}
+        return Evidence(box, axes, self._sums(field, place), {}, (), pieces)
 
-    def combined(self, evidence: Sequence[Evidence]) -> Sequence[Evidence]:
-        """Give the first part of an output the integrals of the domain, if all parts were read."""
-        if not (self.of_domain and evidence and is_part(evidence[0].box)):
-            return evidence
-        first, *others = sorted(evidence, key=lambda one: one.box.index)
-        assert first.box.domain is not None
-        domain = math.prod(first.box.domain.shape)
-        parts = [(e.integrals, math.prod(e.box.extent)) for e in (first, *others) if e.integrals]
-        whole = None
-        if sum(cells for _, cells in parts) == domain:
-            projections = [one.projection * math.sqrt(cells / domain) for one, cells in parts]
-            whole = Integrals(np.sum([one.sums for one, _ in parts], 0), np.hstack(projections))
-        return [first._replace(integrals=whole), *(one._replace(integrals=None) for one in others)]
+    @np.errstate(all="ignore")
+    def joined(self, parts: Sequence[Evidence]) -> Evidence:
+        """Return what some parts of one output show of their domain."""
+        box, axes = parts[0].box, parts[0].axes
+        assert box.domain is not None
+        summed = [part for part in parts if part.sums is not None]
+        sums = None
+        if sum(math.prod(part.box.extent) for part in summed) == math.prod(box.domain.shape):
+            sums = np.array([part.sums for part in summed]).sum(axis=0)
+        lines = {}
+        for axis in self.wrapped_axes(axes):
+            pieces = [part.pieces[axis] for part in parts if axis in part.pieces]
+            if pieces and (whole := _whole_lines(pieces)).size:
+                lines[axis] = whole
+        return self._judged(box, axes, sums, lines)
+
+    def _predicted(self, made: Sample | Frame) -> Array | None:
+        """Return the predicted fields, on the grid of the model."""
+        field = made.arrays.get(NOW, made.arrays.get(TARGET))
+        if isinstance(made, Sample) or not self.records:
+            return field
+        if field is None:
+            try:
+                made = inspect_fields(made, meshes.components(made, self.records))
+            except DataError:  # it has only given fields
+                return None
+            field = meshes.narrowed(meshes.parts(made, self.records))
+        for stage in self.resampling:
+            changed = stage.apply(replace(made, arrays={TARGET: field}), np.random.default_rng(0))
+            assert isinstance(changed, Frame)
+            field = changed.arrays[TARGET]
+        return field
 
     def _fits(self, field: Array) -> bool:
         """The model reports settings that do not suit its arrays."""
@@ -131,19 +179,66 @@ class Assumptions:
         has_axes = lengths <= {0, field.ndim - 1}
         return field.ndim > 1 and has_axes and max(self.conserved, default=0) < len(field)
 
-    def _integrals(self, field: Array, part: Box | None) -> Integrals | None:
-        if not self.conserved:
+    def _sums(self, field: Array, place: _Place | None) -> Array | None:
+        is_weighted = any(self.cell_sizes) or any(self.repeated)
+        if not self.conserved or (is_weighted and place is None):
             return None
-        grid, cells = field.shape[1:], [slice(None)] * (field.ndim - 1)
-        if part is not None and part.domain and (any(self.cell_sizes) or any(self.repeated)):
-            if grid != part.extent[::-1]:
-                return None  # a transform has changed the cells, so their weights are unknown
-            grid = part.domain.shape[::-1]
-            cells = [slice(*part.spans[axis][:2]) for axis in part.axes[::-1]]
-        weights = weights_along_axes(self.cell_sizes, self.repeated, grid)
-        vectors = [vector[own] for vector, own in zip(weights, cells, strict=True)]
-        sums = [sums_of(field[channel], vectors) for channel in self.conserved]
-        return Integrals(np.array(sums), projection_of(field)[[*self.conserved]])
+        vectors = [*map(np.ones, field.shape[1:])]
+        if is_weighted and place is not None:
+            weights = weights_along_axes(self.cell_sizes, self.repeated, place.grid)
+            vectors = [vector[own] for vector, own in zip(weights, place.cells, strict=True)]
+        return np.array([sums_of(field[channel], vectors) for channel in self.conserved])
+
+    def _judged(
+        self, box: Box, axes: int, sums: Array | None, lines: Mapping[int, Array]
+    ) -> Evidence:
+        """Examine lines (channels, lines, cells) that span their axes."""
+        periodic, repeated = np.resize(self.periodic, axes), self.repeated or [0] * axes
+        discontinuities, uncopied = {}, []
+        for axis, stored in lines.items():
+            count = repeated[axis]
+            if count and not _count_copies(stored, [count]):
+                uncopied.append(axis)
+            distinct = stored[..., : -count or None]
+            has_seam = periodic[axis] and distinct.shape[-1] >= MIN_CELLS
+            discontinuities[axis] = _discontinuity(distinct) if has_seam else None
+        return Evidence(box, axes, sums, discontinuities, uncopied, {})
+
+
+def _place_of(box: Box, shape: Sequence[int]) -> _Place | None:
+    """Place a box's field, unless a transform has changed its size by no uniform factor."""
+    if len(shape) != len(box.extent):
+        return None
+    grid, cells = [], []
+    for axis, length in enumerate(shape):
+        low, high, size = box.spans[axis_name(axis, len(shape), box.axes)]
+        assert size is not None
+        (first, whole), rests = np.divmod([low * length, size * length], high - low)
+        if rests.any():
+            return None
+        grid.append(int(whole))
+        cells.append(slice(int(first), int(first) + length))
+    return _Place(grid, cells)
+
+
+def _pieces(field: Array, place: _Place, axis: int) -> LinePieces:
+    starts = line_starts(place.grid, axis, JOINED_LINES).T - [own.start for own in place.cells]
+    starts[:, axis] = 0
+    lines = np.flatnonzero(((starts >= 0) & (starts < field.shape[1:])).all(axis=1))
+    values = field[..., None].swapaxes(1 + axis, -1)[:, *starts[lines].T]
+    return LinePieces(lines, place.cells[axis], place.grid[axis], values)
+
+
+def _whole_lines(pieces: Sequence[LinePieces]) -> Array:
+    """Return the lines that these pieces cover from end to end."""
+    channels, length = len(pieces[0].values), pieces[0].length
+    lines = np.empty((channels, JOINED_LINES, length))
+    is_filled = np.zeros((JOINED_LINES, length), bool)
+    for piece in pieces:
+        if (len(piece.values), piece.length) == (channels, length):
+            lines[:, piece.lines, piece.cells] = piece.values
+            is_filled[piece.lines, piece.cells] = True
+    return lines[:, is_filled.all(axis=1)]
 
 
 def _count_copies(lines: Array, counts: Iterable[int]) -> int:

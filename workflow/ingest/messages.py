@@ -39,6 +39,7 @@ if TYPE_CHECKING:
 Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
 Pack = Mapping[int, Any]  # the same in the driver, by group; see `detached.fetch_list`
 JournalEvent = tuple[str, Mapping[str, Any]]  # its name and its fields
+EXAMINED_PER_BOX = 8  # boxes that may take as long as the timeout allows for transforming one
 
 
 class Admission(Enum):
@@ -95,11 +96,17 @@ class TransformRequest:
     poll_next: bool = False  # whether to poll afterwards, which saves a call
     read_only: bool = False  # whether only the result's `fingerprint` is wanted
     planes: Sequence[int] = ()  # to sum; see `workflow.ingest.activity`
+    examined: Sequence[Box] = ()  # further boxes, which are read only for their `evidence`
 
     @property
     def payloads(self) -> int:
         """The number of values that the call returns after its result."""
         return len(self.groups) + self.slots
+
+    @property
+    def timeouts(self) -> float:
+        """The multiple of `transforms.timeout_s` that the call may take."""
+        return 1 + len(self.examined) / (EXAMINED_PER_BOX * max(1, len(self.boxes)))
 
 
 class Share(NamedTuple):
@@ -118,6 +125,7 @@ class ReadResult:
     read_s: float = 0.0
     read_bytes: int = 0
     events: Sequence[JournalEvent] = ()  # of the plasma preview
+    evidence: list[Evidence] = field(default_factory=list)  # on the config's assumptions
 
 
 class DetachedPieces(NamedTuple):
@@ -160,7 +168,6 @@ class TransformResult(ReadResult, SampleResult):
     fingerprint: tuple[int, int] | None = None  # its box, and a checksum of some of its values
     outline: Outline | None = None  # of the frames, if several actors hold their time windows
     sketches: Sketches | None = None  # of the frames or samples, if a replay policy may use them
-    evidence: Sequence[Evidence] = ()  # on the config's assumptions
     plane_sums: Array | None = None  # of the request's `planes`
 
 

@@ -59,11 +59,6 @@ def sketch(made: Sample | Frame, fields: Collection[str]) -> Sketches | None:
     return Sketches(np.array([made.box.index]), octaves(variances[None]), projection[None])
 
 
-def projection_of(field: Array) -> Array:
-    """Return that of a field (channels, *grid)."""
-    return _projected(_some_cells(field.reshape(len(field), -1)))
-
-
 def joined(parts: Iterable[Sketches | None]) -> Sketches | None:
     """Return the sketches of all these boxes, in the order of their indices."""
     known: Sequence[Sketches] = [part for part in parts if part is not None]

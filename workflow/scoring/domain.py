@@ -31,6 +31,8 @@ QUIET = 0.03  # of the typical difference or change; with less, nothing has reac
 EQUAL = 0.15  # a jump below this share of those beside it shows a symmetry, not a neighbour
 KEPT, CHANGED = 3e-4, 1e-3  # the change of a mean, over the RMS change of the cells
 ROUNDING = 2.0**-23  # of float32, in which many solvers compute whatever they write
+HARMFUL = 0.003  # of a channel's largest standard deviation, by which its mean may drift in all
+CORRUPT = 1e3  # the growth of a channel's RMS from which one output proves nothing
 BLOCK = 2**18  # cells that are converted to float64 at once
 
 MOST_REPEATED = 8  # cells of an axis
@@ -46,6 +48,56 @@ class Finding(NamedTuple):
 
     holds: bool | None
     evidence: str
+
+
+class Drift(NamedTuple):
+    """How far the mean of a channel has moved in one simulation.
+
+    Attributes:
+        total: The sum of its changes between the outputs that could be compared.
+        spread: The largest standard deviation.
+        magnitude: The largest RMS.
+        weight: That of the valid cells in the latest output, or NaN after an interruption.
+        mean: The mean of that output.
+        rms: Its RMS.
+    """
+
+    total: float = 0.0
+    spread: float = 0.0
+    magnitude: float = 0.0
+    weight: float = math.nan
+    mean: float = 0.0
+    rms: float = 0.0
+
+    def after(self, sums: Array) -> Drift:
+        """Include a later output, given its `sums_of`."""
+        weight, first, second = map(float, sums)
+        if not (weight > 0 and math.isfinite(second)):
+            return self
+        mean, rms = first / weight, math.sqrt(second / weight)
+        if rms > CORRUPT * self.rms > 0:
+            return self._replace(rms=rms)
+        has_same_cells = math.isclose(weight, self.weight, rel_tol=1e-12)
+        total = self.total + (mean - self.mean) if has_same_cells else self.total
+        spread = math.sqrt(max(0, rms**2 - mean**2))
+        return Drift(total, max(self.spread, spread), max(self.magnitude, rms), weight, mean, rms)
+
+    def interrupted(self) -> Drift:
+        """Keep the next output from being compared with the latest."""
+        return self._replace(weight=math.nan)
+
+    def is_harmful(self, roundings: float) -> bool:
+        """Return whether it exceeds both HARMFUL and the error of so many roundings to float32.
+
+        The errors of a solver add up like a random walk, and may also have a bias.
+        """
+        error = ROUNDING * self.magnitude * (4 * math.sqrt(roundings) + roundings)
+        return abs(self.total) > max(HARMFUL * self.spread, error)
+
+
+def roundings_in(solver_steps: int) -> float:
+    """Return how many one output may add to a `Drift`. A biased step adds up to a quarter."""
+    return min(max(1, solver_steps / 4), 4)
 
 
 def axis_name(axis: int, dimensions: int, labels: Sequence[str] = ()) -> str:
@@ -104,12 +156,17 @@ def lines_along(frame: Array, axis: int) -> Array:
 
 def line_cells(grid: Sequence[int], axis: int) -> list[Array]:
     """Return the index of the cells of `lines_along`."""
+    index = [places[:, None] for places in line_starts(grid, axis, MAX_LINES)]
+    index[axis] = np.arange(grid[axis])[None].repeat(len(index[axis]), axis=0)
+    return index
+
+
+def line_starts(grid: Sequence[int], axis: int, most: int) -> Array:
+    """Return the first cells, (axes, lines), of evenly spread lines along an axis."""
     across = [1 if other == axis else length for other, length in enumerate(grid)]
     count = math.prod(across)
-    chosen = np.linspace(0, count - 1, min(count, MAX_LINES)).astype(int)
-    index = [places[:, None] for places in np.unravel_index(chosen, across)]
-    index[axis] = np.arange(grid[axis])[None].repeat(len(chosen), axis=0)
-    return index
+    chosen = np.linspace(0, count - 1, min(count, most)).astype(int)
+    return np.array(np.unravel_index(chosen, across))
 
 
 class _Seam(NamedTuple):

@@ -1,6 +1,7 @@
 """A run holds what `init` has inferred from a sample against the whole stream."""
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -112,6 +113,15 @@ def settling_in_float32(seed):
         u = u + np.float32(0.3) * (np.roll(u, 1) - 2 * u + np.roll(u, -1))
 
 
+def biased_in_float32(seed):
+    """Its two weights add up to 1 + 2e-8, so the mean drifts by more than 0.3 % of the spread."""
+    u = (300 + np.sin(np.pi * np.arange(96) / 48)).astype(np.float32)
+    for step in range(0, 2000, 20):
+        yield {"u": u, "step": step}
+        for _ in range(20):
+            u = np.float32(0.02) * u + np.float32(0.98) * np.roll(u, 1)
+
+
 def restarting(seed):
     """A second initial state, with another integral, follows after a gap."""
     for start in (0, 100):
@@ -125,10 +135,72 @@ def with_a_corrupt_output(seed):
 
 
 @pytest.mark.parametrize(
-    "solver", [healing, shear_at_the_edge, settling_in_float32, restarting, with_a_corrupt_output]
+    "solver",
+    [
+        healing,
+        shear_at_the_edge,
+        settling_in_float32,
+        biased_in_float32,
+        restarting,
+        with_a_corrupt_output,
+    ],
 )
 def test_true_assumptions_are_not_refused(solver):
     assert run(assuming_all({"producer": {"use": solver}}, 1), *QUICK)["status"] == "ended"
+
+
+def leaking(seed, outputs, offset=0.0, leak=0.0):
+    for step in range(outputs):
+        wave = np.sin(2 * np.pi * (np.arange(32) / 32 - 0.03 * step))
+        yield {"u": (offset + wave + leak * step).astype(np.float32)}
+
+
+@pytest.mark.parametrize("offset", [0, 300])
+def test_a_slow_leak_adds_up_also_across_resumes(offset):
+    """The spread is 0.707, so the leak reaches 0.3 % of it in output 11."""
+    source = {"producer": {"use": leaking, "outputs": 40, "offset": offset, "leak": 2e-4}}
+    settings = assuming_all(source, 1)
+    settings["transforms"]["prefetch"] = 1
+    assert run(settings, "limits.max_steps=4")["status"] != "failed"
+    with pytest.raises(billow.RunFailed, match=r"integral of channel 0") as failure:
+        billow.resume("run", "limits.max_steps=null", inline=True)
+    assert offset or "by 0.0022 at iteration 11." in str(failure.value)
+
+
+@pytest.mark.parametrize("every", [3, 7])
+@pytest.mark.parametrize("onset", [12, 13, 14])
+def test_a_pulse_counts_also_beside_a_held_out_output(every, onset):
+    source = {"producer": {"use": simulate, "change": "pulse", "onset": onset}}
+    with pytest.raises(billow.RunFailed, match=rf"by 0.05 at iteration {onset + 1}\."):
+        run(assuming_all(source, 1), QUICK[0], f"validation.every={every}")
+
+
+COARSEN = {"use": "transforms.fields:Coarsen", "factor": 2}
+CROP = {"use": "transforms.fields:Crop", "region": [[4, 20]]}
+PATCH = {"use": "transforms.fields:Patch", "size": 16}
+
+
+@pytest.mark.parametrize(
+    ("stage", "change", "conserved", "complaint"),
+    [
+        (COARSEN, "", [0], ""),
+        (COARSEN, "conserved", [0], "does not keep the integral"),
+        (COARSEN, "periodic", [0], "not periodic along x"),
+        (CROP, "", [], "not periodic along x"),
+        (PATCH, "", [], ""),
+        (PATCH, "periodic", [], "not periodic along x"),
+    ],
+)
+def test_a_grid_that_changes_after_the_time_window_is_checked(stage, change, conserved, complaint):
+    def drifting(seed):
+        for step, output in enumerate(simulate(seed, (64,), change, onset=5)):
+            yield {"u": np.roll(output["u"], step * (change != "periodic"))}
+
+    settings = assuming_all({"contact": write("u.bp5", drifting(1))}, 1)
+    settings["transforms"]["chain"].append(stage)
+    settings["learners"]["model"]["conserved"] = conserved
+    with pytest.raises(billow.RunFailed, match=complaint) if complaint else nullcontext():
+        run(settings, *QUICK)
 
 
 def test_a_shock_may_stand_at_the_edge_in_one_member():

@@ -98,6 +98,7 @@ def test_the_tiles_follow_a_local_event_also_after_a_resume(tmp_path, capsys, in
     path = write_blocks(tmp_path / "u.bp5", map(pulse, range(30)))
     config = config_of(path, {"x": 8, "y": 8}, conserved=[])
     config["transforms"] |= {"count": 2, "boxes_per_actor": 1}
+    config["learners"]["model"]["network"]["periodic"] = False  # its check reads further tiles
     whole = billow.run(config, out=tmp_path / "whole", inline=inline)
     read = {
         n: sorted(itertools.chain(*deal.values())) for n, deal in boxes_read(whole.folder).items()

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 
-from transforms.fields import Coarsen, Crop, Patch, autoregressive_stage
+from transforms.fields import Coarsen, Crop, NextStep, Patch, autoregressive_stage
 from workflow.config.loader import Config
 from workflow.data.abilities.model_abilities import ModelAttributes
 from workflow.data.protocols import Transform
@@ -30,8 +31,11 @@ def assumptions_of(config: Config, model: object, chain: Sequence[Transform]) ->
             "learners.model.conserved is for a closed domain, but a transform after NextStep cuts "
             "it. Move Patch to replay.augment, or Crop before NextStep, or remove the setting."
         )
-    if chains.has_mesh(chain) or any(isinstance(one, Crop | Patch | Coarsen) for one in later):
-        return Assumptions(static=static)  # the model's grid is not that of the frames
+    if chains.has_mesh(chain):
+        return Assumptions(static=static)
+    # A model that is trained on patches is applied to the grid that they were cut from.
+    on_whole_grid = takewhile(lambda stage: not isinstance(stage, Patch), later)
+    window = next((stage for stage in chain if isinstance(stage, NextStep)), None)
     return Assumptions(
         periodic=attributes.periodic or False,
         conserved=attributes.conserved or (),
@@ -39,4 +43,6 @@ def assumptions_of(config: Config, model: object, chain: Sequence[Transform]) ->
         cell_sizes=attributes.cell_sizes,
         static=static,
         of_domain=learns_whole_domain(chain, config.replay.augment),
+        records=window.records if window else (),
+        resampling=[stage for stage in on_whole_grid if isinstance(stage, Crop | Coarsen)],
     )

@@ -109,7 +109,7 @@ class TransformActor:
         self._divides_frames = windows is not None and len(windows) > 1
         self._remote = remote
         self._describes = describes
-        self._assumptions = assumptions
+        self._assumptions = assumptions or Assumptions()
         self._survey = survey
         self._draw = chains.draw_ranges(self._chain, seed=seed)
         self._weight_records = [
@@ -165,6 +165,7 @@ class TransformActor:
         records = chains.records_to_read(self._chain, arrival.offers())
         if request.planes:
             result.plane_sums, result.read_bytes = sum_planes(arrival, request.planes, records)
+        self._examine(arrival, request.examined, records, result)
         copied = self._read(arrival, request.boxes, records, result)
         with scans.once_for(copied.arrays() if self._borrows else ()):
             values = self._make_samples(copied, request, result)
@@ -218,7 +219,11 @@ class TransformActor:
         )
 
     def copy_boxes(
-        self, iteration: int, boxes: Sequence[Box], pending: Collection[int]
+        self,
+        iteration: int,
+        boxes: Sequence[Box],
+        pending: Collection[int],
+        examined: Sequence[Box] = (),
     ) -> ReadResult:
         """Buffer boxes of the iteration that `poll` found, with those needed records that it has.
 
@@ -226,11 +231,13 @@ class TransformActor:
             iteration: Its number.
             boxes: The boxes assigned to this actor.
             pending: The iterations that the driver still waits for. Others leave the buffer.
+            examined: See `TransformRequest`.
         """
         arrival = self._held(iteration)
         self._copies = {n: copied for n, copied in self._copies.items() if n in pending}
         result = ReadResult(iteration=iteration)
         records = chains.offered_records(self._chain, arrival.offers())
+        self._examine(arrival, examined, records, result)
         copied = self._read(arrival, boxes, records, result)
         if boxes:
             self._copies[iteration] = copied
@@ -259,6 +266,25 @@ class TransformActor:
         assert arrival is not None, "no iteration is held; poll first"
         assert arrival.iteration == iteration, (arrival.iteration, iteration)
         return arrival
+
+    def _examine(
+        self, arrival: Arrival, boxes: Sequence[Box], records: Sequence[str], result: ReadResult
+    ) -> None:
+        """Read boxes only for their evidence, and hold one at a time."""
+        for box in boxes:
+            try:
+                (frame,) = arrival.read([box], records)
+            except StreamError, DataError:  # the main read hits the same error and reports it
+                return
+            result.read_bytes += transferred_bytes([frame])
+            if isinstance(frame, Frame):
+                self._add_unused(frame, result)
+
+    def _add_unused(self, frame: Frame, result: ReadResult) -> None:
+        """Add the evidence of a part of the domain that gives no sample."""
+        prepared = chains.prepare(self._chains.of(frame), frame, seed=self._seed)
+        if not isinstance(prepared, Dropped) and (found := self._assumptions.evidence(prepared)):
+            result.evidence.append(found)
 
     def _read(
         self, arrival: Arrival, boxes: Sequence[Box], records: Sequence[str], result: ReadResult
@@ -341,6 +367,8 @@ class TransformActor:
             made = self._apply_chain(self._chains.of(frame), frame, seed=self._seed)
             if isinstance(made, Dropped):
                 result.dropped.append(made)
+                if made.kind == "non_finite" and self._assumptions.joins(frame.box):
+                    self._add_unused(frame, result)  # it may lie wholly on land
                 continue
             result.add(made, self._chain, None if request.held_out else self._normaliser)
             is_for_replay = isinstance(made, Sample) and not request.held_out
@@ -353,9 +381,9 @@ class TransformActor:
             result.sketches = sketches.joined(
                 sketches.sketch(made, fields) for group in packs for made in group
             )
-        if self._assumptions is not None:
+        if self._assumptions.needs_values:
             found = (self._assumptions.evidence(made) for group in packs for made in group)
-            result.evidence = [one for one in found if one is not None]
+            result.evidence += [one for one in found if one is not None]
         if self._divides_frames:
             result.outline = Outline.of(
                 [f for group in packs for f in group if isinstance(f, Frame)]
