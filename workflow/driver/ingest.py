@@ -77,7 +77,7 @@ def build_ingest(
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
         check=_contract_check(plan),
-        assumptions=AssumptionCheck(plan.assumptions, ordered.windows) if ordered else None,
+        assumptions=ordered and AssumptionCheck(plan.assumptions, ordered.windows, plan.iterations),
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
         backlog=_allows_backlog(config, inline=inline),
         choice=BoxChoice.of(config, plan.chain),

@@ -424,13 +424,21 @@ class IngestCoordinator:
         reader.note_in_sync()
         if self.stream_join.streams:
             pending = [iteration.number for iteration in self.in_flight.pending()]
-            self._call(reader, self._on_copied, "copy_boxes", info.number, request.boxes, pending)
+            arguments = info.number, request.boxes, pending, request.examined
+            self._call(reader, self._on_copied, "copy_boxes", *arguments, timeouts=request.timeouts)
             return
         may_poll = self.stream_join.may_poll(reader)
         shared = self._shared_lease()
         shares_next = shared is not None and reader.position >= shared.since
         request.poll_next = may_poll and not (shares_next or reader.is_sole_reader(self.readers))
-        self._call(reader, self._on_transformed, "transform", request, payloads=request.payloads)
+        self._call(
+            reader,
+            self._on_transformed,
+            "transform",
+            request,
+            payloads=request.payloads,
+            timeouts=request.timeouts,
+        )
 
     def _transform_copied(self, reader: ReaderState, iteration: InFlightIteration) -> None:
         request = iteration.request_for(reader.name, self.in_flight.groups)
@@ -470,23 +478,30 @@ class IngestCoordinator:
         *arguments: Any,
         payloads: int = 0,
         wait_s: float = 0.0,
+        timeouts: float = 1.0,
     ) -> None:
         if method != "poll":
             reader.empty = False
         call = self._executor.call(
             reader.node, method, *arguments, payloads=payloads, wait_s=wait_s
         )
-        self._expect(reader, handler, call)
+        self._expect(reader, handler, call, timeouts=timeouts)
 
     def _expect(
-        self, reader: ReaderState, handler: Handler, call: ActorFuture, *, slow_s: float = 0.0
+        self,
+        reader: ReaderState,
+        handler: Handler,
+        call: ActorFuture,
+        *,
+        slow_s: float = 0.0,
+        timeouts: float = 1.0,
     ) -> None:
         reader.call = self._dispatcher.expect(
             call,
             partial(handler, reader),
             partial(self._on_failed, reader, call),
             readers.deadline_of(
-                call, timeout_s=self._timeout_s, open_timeout_s=self._open_deadline_s
+                call, timeout_s=timeouts * self._timeout_s, open_timeout_s=self._open_deadline_s
             ),
             slow_s=slow_s,
         )

@@ -27,12 +27,13 @@ from workflow.data.contract.ranges import widened
 from workflow.data.progressions import Progressions
 from workflow.data.protocols import Assignment
 from workflow.data.types import Array, Box, Dropped, Key
+from workflow.data.windows import GAP
 from workflow.errors import ConfigError
 from workflow.ingest import assignments, partition, sketches
 from workflow.ingest.activity import Activity, planes_of
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.transform_actor import BY_CHOICE
-from workflow.ingest.assumption_check import AssumptionCheck
+from workflow.ingest.assumption_check import AssumptionCheck, Output, state_of
 from workflow.ingest.box_choice import MEASURED, BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.descriptors import SketchHistory
@@ -354,6 +355,7 @@ class InFlight:
         chosen, iteration.begins_turn = self._choose(info, ordinal)
         if info.usable and info.member is None:
             self._plan_planes(iteration, chosen)
+        self._plan_examination(iteration, chosen)
         self._assign_boxes(iteration, chosen, readers)
         self._skip_unassigned(iteration, boxes)
         self._note_deal(iteration, readers)
@@ -432,6 +434,17 @@ class InFlight:
         planes = planes_of(tiles, turn=(ordinal + MEASURED) // choice.turn)
         iteration.planes = {box.index: planes[i :: len(chosen)] for i, box in enumerate(chosen)}
 
+    def _plan_examination(self, iteration: InFlightIteration, chosen: Sequence[Box]) -> None:
+        """Divide the other boxes among the chosen ones, if the assumptions are to be checked."""
+        if self._assumptions is None or not 0 < len(chosen) < len(iteration.boxes):
+            return
+        ordinal, member = iteration.ordinal, iteration.member
+        iteration.is_whole = self._assumptions.examines(chosen[0], ordinal, member)
+        if iteration.is_whole:
+            read = [box.index for box in chosen]
+            others = [box for box in iteration.boxes if box.index not in read]
+            iteration.examined = {index: others[i :: len(read)] for i, index in enumerate(read)}
+
     def _deal(
         self, boxes: Sequence[Box], readers: Hosts, number: int
     ) -> Mapping[str, Sequence[Box]]:
@@ -483,6 +496,7 @@ class InFlight:
         if iteration is not None and reader in iteration.waiting:
             iteration.copied.add(reader)
             iteration.bytes += moved
+            iteration.evidence += result.evidence
         elif moved.read:
             self.outcomes.count_bytes(moved, result.iteration, self.stream)
 
@@ -504,6 +518,7 @@ class InFlight:
             known = self._fingerprints.get(iteration.number, result.fingerprint)
             self._fingerprints[iteration.number] = min(known, result.fingerprint)
         iteration.bytes += ByteCounts(read=result.read_bytes)
+        iteration.evidence += result.evidence
         if result.plane_sums is not None:
             self._activity.add(iteration.ordinal, result.plane_sums)
 
@@ -544,6 +559,8 @@ class InFlight:
             )
             if self.ordered is not None:
                 self.ordered.windows.forget_simulation()
+            if self._assumptions is not None:
+                self._assumptions.forget_simulation()
         self._to_repeat = []
 
     # ------------------------------------------------------------ boxes without a result
@@ -702,10 +719,22 @@ class InFlight:
             iteration.moves = self._mover.start(packs, iteration.shards, self.release_finished)
 
     def _check_assumptions(self, iteration: InFlightIteration, windowed: OrderedResult) -> None:
-        if self._assumptions is not None:
-            boxes = {*boxes_in(windowed.tables)}
-            number, member = iteration.number, iteration.member
-            self._assumptions.add(iteration.evidence, boxes, iteration=number, member=member)
+        if self._assumptions is None:
+            return
+        early = (one for one in windowed.dropped if one.kind == "no_window" or one.reason == GAP)
+        accepted = {*boxes_in(windowed.tables), *(one.key.box for one in early)}
+        iteration.tracks_before = self._assumptions.tracks
+        output = Output(
+            stream=iteration.stream,
+            iteration=iteration.number,
+            time_s=iteration.time_s,
+            member=iteration.member,
+            evidence=iteration.evidence,
+            accepted=accepted,
+            rejected={one.key.box for one in windowed.dropped} - accepted,
+            is_whole=iteration.is_whole,
+        )
+        self._assumptions.add(output)
 
     def _describe(self, iteration: InFlightIteration) -> None:
         """Give an iteration its descriptors, and hold it out if validation lacks its regime."""
@@ -802,12 +831,19 @@ class InFlight:
         if self.ordered is not None:
             windows = (first and first.windowed and first.windowed.before) or self.ordered.state()
         measured = {"sketches": history.state(), "activity": self._activity.state()}
+        if self._assumptions is not None:
+            tracks = self._assumptions.tracks
+            if first is not None and first.tracks_before is not None:
+                tracks = first.tracks_before
+            measured["assumptions"] = state_of(tracks)
         return lambda: with_prefixes({"windows": windows(), **measured})
 
     def load_ordered_state(self, arrays: Mapping[str, Array]) -> None:
         """Restore an `ordered_state`."""
         self._history = SketchHistory.from_state(under("sketches/", arrays))
         self._activity = Activity(under("activity/", arrays))
+        if self._assumptions is not None:
+            self._assumptions.load_state(under("assumptions/", arrays))
         if self.ordered is not None:
             self.ordered.windows.load_state(under("windows/", arrays))
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from workflow.data.contract import DataContract
 from workflow.data.types import Box, Key, Member
 from workflow.data.windows.division import Outline
+from workflow.ingest.assumption_check import Tracks
 from workflow.ingest.assumptions import Evidence
 from workflow.ingest.descriptors import Descriptors, Regime, SketchHistory
 from workflow.ingest.holding_out import VisitedTimes
@@ -69,6 +70,9 @@ class InFlightIteration:
     begins_turn: bool = False  # other boxes are read than of the iteration before
     ordinal: int = 0  # see `BoxChoice`
     planes: Mapping[int, range] = field(default_factory=dict)  # that each box's reader also sums
+    examined: Mapping[int, Sequence[Box]] = field(default_factory=dict)  # and also examines
+    is_whole: bool = True  # whether all boxes are read or examined
+    tracks_before: Tracks | None = None  # those of the `AssumptionCheck`, once it has passed
     windowed: OrderedResult | None = None  # once its frames have entered the time windows
     moves: Moves | None = None  # of its stored frames, once its samples are complete
     slots_per_box: float = 0.0  # see `packing`
@@ -109,6 +113,7 @@ class InFlightIteration:
             held_out=bool(self.held_out),
             slots=math.ceil(len(boxes) * self.slots_per_box),
             planes=[plane for box in boxes for plane in self.planes.get(box.index, ())],
+            examined=[other for box in boxes for other in self.examined.get(box.index, ())],
         )
 
     def secondary_frames_for(self, reader: str) -> list[Any]:
@@ -134,7 +139,6 @@ class InFlightIteration:
         self.tables.append(result.made)
         self.outlines.append(result.outline)
         self.sketches.append(result.sketches)
-        self.evidence += result.evidence
         first = Key(self.stream, self.number, result.made.boxes[0])
         place = bisect(self.first_keys, first)
         self.first_keys.insert(place, first)

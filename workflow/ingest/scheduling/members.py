@@ -268,7 +268,7 @@ class MemberIngest(IngestCoordinator):
 
     def _exchange_timeout_s(self, request: MemberRequest, feeds: int) -> float:
         """Return the timeout of a call that carries out a request and polls this many feeds."""
-        transforms = len(request.transforms)
+        transforms = sum(output.transform.timeouts for output in request.transforms)
         if not self._actors_compute:
             opening_s = self._open_deadline_s * len(request.opens)
             return self._timeout_s * (1 + transforms + feeds) + opening_s
