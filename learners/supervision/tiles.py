@@ -1,9 +1,9 @@
 """Apply a local network to a large grid tile by tile, with the result of the whole grid.
 
-Each tile has a halo as wide as the network sees; see `workflow.data.arrays.locality`. Two checks
+Each tile has a halo as wide as the network sees; see `workflow.data.arrays.locality`. Three checks
 find a network that depends on more than its neighbourhood, which then gets the whole grid. With
-each set of weights, tiles are compared with the whole on reduced grids. In each call, neighbouring
-tiles compute one layer of cells twice.
+each set of weights, its operations are searched for `fixed_cells`, and tiles are compared with the
+whole on reduced grids. In each call, neighbouring tiles compute one layer of cells twice.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -23,6 +24,7 @@ from torch.nn.parameter import is_lazy
 
 from learners.networks import seeded_rng
 from learners.runtime.tracing import is_traced
+from learners.supervision.fixed_cells import Operation, depends_on_place, operations_of
 from workflow.data.abilities.network_traits import declared_by
 from workflow.data.arrays import locality
 from workflow.data.arrays.locality import Locality, Span
@@ -84,7 +86,8 @@ def in_tiles(
     known[tiles.grid] = None
     if (tried is None or spans) and is_declared:
         log.warning(
-            "%s sees further than its traits declare, or is random. It gets the whole grid.",
+            "%s sees further than its traits declare, is random, may treat cells by their place, "
+            "or fails on an empty batch. It gets the whole grid.",
             type(network).__name__,
         )
     return forward(inputs)
@@ -96,11 +99,12 @@ def _tried(tiles: _Tiles, network: nn.Module, earlier: _Tried | None) -> _Tried 
     if earlier is not None and earlier.checksum == checksum:
         return earlier
     with suppress(Exception):  # a network for one grid refuses others in its own way
-        declared = _declared_axes(network, tiles.grid)
-        axes = declared or tiles.measure()
-        trials = locality.trials(tiles.grid, axes, is_declared=declared is not None)
+        axes = _declared_axes(network, tiles.grid) or tiles.measure()
         spans = locality.divide(tiles.grid, axes)
-        if spans is None or all(map(tiles.equals_whole, trials)):
+        if spans is None:
+            return _Tried(checksum, None)
+        trials = locality.trials(tiles.grid, axes)
+        if not tiles.has_fixed_cells(spans, axes) and all(map(tiles.equals_whole, trials)):
             return _Tried(checksum, spans)
     return None
 
@@ -138,6 +142,19 @@ class _Tiles:
 
         return locality.measure(function, crop, self.grid)
 
+    def has_fixed_cells(self, spans: Sequence[Sequence[Span]], axes: Sequence[Locality]) -> bool:
+        """Return whether the network may treat a cell by its place, which a tile would change."""
+        halo = min(axis.halo for axis, own in zip(axes, spans, strict=True) if len(own) > 1)
+        finest = max(x.shape[-1] for x in self._inputs if x.ndim == self._axes) // self.grid[-1]
+        whole = self._operations([*map(np.arange, self.grid)])
+        # The last tile leaves the same remainder of a stride as the grid.
+        return depends_on_place(
+            whole, self._operations([own[-1].cells for own in spans]), finest * halo
+        )
+
+    def _operations(self, cells: Sequence[Array]) -> list[Operation]:
+        return operations_of(partial(self._forward, self._cut(len(self._inputs[0]), cells)))
+
     def equals_whole(self, spans: Sequence[Sequence[Span]]) -> bool:
         """Return whether these tiles give the result of the grid that they cover."""
         parts = self._cut(0, [np.arange(own[-1].last) for own in spans])
@@ -168,7 +185,7 @@ class _Tiles:
         return output
 
     def _cut(self, sample: int, cells: Sequence[Array]) -> list[Tensor]:
-        """Return copies, because a network may work in place."""
+        """Return copies, because a network may work in place. A `sample` too high gives none."""
         parts = []
         for x in self._inputs:
             part = x[sample : sample + 1]

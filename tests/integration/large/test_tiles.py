@@ -2,6 +2,7 @@
 
 import math
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -151,7 +152,26 @@ def replaced(x, where, values):
     return x
 
 
+def disk(y, x):
+    return (y - 102) ** 2 + (x - 122) ** 2 < 9
+
+
+def with_mask(x):
+    return x * ~disk(torch.arange(x.shape[2])[:, None], torch.arange(x.shape[3]))
+
+
+def in_numpy(x):
+    values = x.detach().numpy().copy()
+    values[..., 100:104, 120:124] = 0
+    return torch.from_numpy(values)
+
+
+def if_it_fits(x):
+    return replaced(x, (100, 120), 0) if x.shape[2] > 100 and x.shape[3] > 120 else x
+
+
 ALL = slice(None)
+MASK = disk(*np.ogrid[:132, :152])
 FAR_EFFECTS = {
     "a recycled inflow": lambda x: replaced(x, (0,), x[..., -20]),
     "an outflow fed from the inlet": lambda x: replaced(x, (-1, ALL), x[..., 15, :]),
@@ -159,6 +179,19 @@ FAR_EFFECTS = {
     "a mirrored wall": lambda x: replaced(x, (0,), x[..., 0].flip(-1)),
     "a sponge": lambda x: replaced(x, (slice(140, 145),), 0),
     "an obstacle": lambda x: replaced(x, (slice(100, 104), slice(120, 124)), 0),
+    "counted from the end": lambda x: replaced(x, (slice(-70, -68), slice(-80, -78)), 0),
+    "a probe, if it fits": if_it_fits,
+    "a computed mask": with_mask,
+    "a stored mask": lambda x: x * torch.from_numpy(~MASK[: x.shape[2], : x.shape[3]]),
+    "lists of cells": lambda x: replaced(x, np.nonzero(MASK[: x.shape[2], : x.shape[3]]), 0),
+    "counted cells": lambda x: x * ~disk(*(torch.ones_like(x).cumsum(axis) for axis in (2, 3))),
+    "a padded pattern": lambda x: (
+        x
+        + nn.functional.pad(
+            x.new_ones(len(x), 1, 2, 2), (120, x.shape[3] - 122, 100, x.shape[2] - 102)
+        )
+    ),
+    "an obstacle in NumPy": in_numpy,
 }
 
 
@@ -170,10 +203,26 @@ def test_an_effect_that_no_seam_shows_is_found(name, reach):
     assert_equal(*predictions(network, (1, 2, 132, 152))[:2])
 
 
-@pytest.mark.parametrize("name", [*FAR_EFFECTS][:-1])
-def test_it_is_found_on_a_reduced_grid(name, monkeypatch):
-    monkeypatch.setattr(locality, "MOST_CELLS", 1000)
-    assert_equal(*predictions(Around(FAR_EFFECTS[name]), (1, 2, 132, 152))[:2])
+@pytest.mark.parametrize("reach", [None, 11], ids=["measured", "declared"])
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda x: replaced(x, (0,), 0),
+        lambda x: replaced(x, (-1, ALL), x[..., -2, :]),
+        lambda x: nn.functional.pad(x[..., 1:] - x[..., :-1], (1, 0)),
+        lambda x: x[:, [1, 0]] * torch.tensor([[[2.0]], [[3.0]]]),
+        lambda x: torch.cat(x.chunk(2, dim=1)[::-1], dim=1),
+        lambda x: torch.where(x > 0, x, torch.zeros_like(x)),
+        lambda x: nn.functional.layer_norm(x.permute(0, 2, 3, 1), [2], eps=1).permute(0, 3, 1, 2),
+    ],
+    ids=["wall", "outflow", "difference", "channels", "halves", "threshold", "channels last"],
+)
+def test_walls_and_channels_may_be_indexed_in_tiles(function, reach):
+    network = Around(function)
+    network.traits = billow.NetworkTraits(reach=reach)
+    tiled, whole, cells = predictions(network, (1, 2, 132, 152))
+    assert cells < 132 * 152 / 1.4
+    assert_equal(tiled, whole)
 
 
 def test_it_is_found_once_training_has_switched_it_on():
@@ -197,7 +246,7 @@ def test_a_network_that_refuses_only_the_real_tiles_gets_the_whole_grid():
 def test_a_default_device_does_not_switch_tiles_off(monkeypatch):
     monkeypatch.setattr(locality, "MOST_CELLS", 1000)
     network, cells = convolutions().eval(), []
-    network.register_forward_hook(lambda _, __, output: cells.append(output[0, 0].numel()))
+    network.register_forward_hook(lambda _, __, output: cells.append(output[:, 0].numel()))
     fields = torch.randn(1, 2, 150, 150)
     with torch.no_grad(), torch.device("cpu"):
         in_tiles(lambda inputs: network(*inputs), network, [fields])

@@ -17,8 +17,6 @@ from numpy.typing import NDArray
 Array = NDArray[Any]
 
 FEWEST_CELLS, MOST_CELLS = 2**16, 80**3  # of a tile with its halo
-# The cells up to which tiles are compared with the whole grid itself, if the reach is declared.
-TRIED_WHOLE = 2**18
 SIDE_IN_HALOS = 7.4  # of such a tile; a smaller one would mostly compute its halo
 WORTH_TILING = 1.4  # the cells of a grid over those of a tile
 # The cells along the examined axis and along the others, by the number of axes.
@@ -113,16 +111,13 @@ def _with_halo(first: int, last: int, length: int, axis: Locality) -> Array:
     return cells[cells < length]
 
 
-def trials(
-    grid: Sequence[int], axes: Sequence[Locality], *, is_declared: bool
-) -> Iterator[list[list[Span]]]:
+def trials(grid: Sequence[int], axes: Sequence[Locality]) -> Iterator[list[list[Span]]]:
     """Yield divisions of grids that are small enough to compare their tiles with the whole.
 
     Each has all cells of one axis, and is cut along that one. The tiles at the walls are as thin as
     possible, so that they lack whatever a wall takes from elsewhere.
     """
-    is_small = math.prod(grid) <= (TRIED_WHOLE if is_declared else MOST_CELLS)
-    across = max(grid) if is_small else TRIAL_GRIDS[len(grid)][1]
+    _, across = TRIAL_GRIDS[len(grid)]
     for i, (length, axis) in enumerate(zip(grid, axes, strict=True)):
         if length <= 4 * axis.halo:
             continue
