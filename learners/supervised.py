@@ -35,7 +35,13 @@ from learners.networks import build_network, checked_terms, infer, on_cpu, seede
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.environment import full_float32
 from learners.supervision.damping import NOISE_LEVEL, surviving_noise
-from learners.supervision.free_rollouts import FreeRollout, add_range, note_batch, range_buffer
+from learners.supervision.free_rollouts import (
+    FreeRollout,
+    add_range,
+    note_batch,
+    note_growth,
+    range_buffer,
+)
 from learners.supervision.loss_checks import (
     COUNTS_INVALID,
     LossFindings,
@@ -106,7 +112,8 @@ class Supervised:
         pink_noise: Give both kinds of noise on a grid more power in longer waves, so that the model
             learns to damp errors of all sizes.
         free_rollout: Now and then, roll one sample out for this many steps, and train the model to
-            keep it near the data's range. A field that grows steadily is left alone.
+            keep it near the data's range. A field that grows steadily, or that is still growing
+            at the end of its data, is left alone.
         damping: The weight of a loss for patches, which cannot roll out freely. One state of each
             batch is amplified up to 2.5 times, and the model learns to damp noise on it.
         conserved: The channels of the target, counted from 0, whose sum over the valid cells a
@@ -458,7 +465,13 @@ class Supervised:
         rollout = TrainingRollout(arrays, self.input_frames)
         latest = rollout.latest_frame()
         low, high, _ = range_buffer(network, latest.shape[1])
-        if not (training and note_batch(network, rollout.true_frames(), self.free_rollout)):
+        if not training:
+            return None
+        frames = rollout.true_frames()
+        is_due = note_batch(network, frames, self.free_rollout)
+        last = frames[rollout.steps - 1 :: rollout.steps]
+        is_growing = note_growth(network, latest, last, self.free_rollout / rollout.steps)
+        if not is_due:
             return None
         chosen = int(latest.flatten(2).var(dim=2, correction=0).sum(dim=1).argmax())
         sample = {name: array[chosen, None] for name, array in rollout.arrays(0).items()}
@@ -467,7 +480,8 @@ class Supervised:
             return self._scored(own, self.predict(network, own)[TARGET])[0]
 
         scale = change_scale(network, latest) if self.predict_change else 1.0
-        free = FreeRollout(partial(advanced, arrays=sample, predict=predict), low, high, scale)
+        step = partial(advanced, arrays=sample, predict=predict)
+        free = FreeRollout(step, low, high, scale, is_growing)
         return free.loss(sample[INPUT][:, : self.input_frames * len(low)], self.free_rollout)
 
     def _noise_like(self, frames: Tensor, generator: torch.Generator) -> Tensor:

@@ -2,9 +2,11 @@
 
 Now and then, one state of a batch is rolled out without gradients. If it leaves the data's range,
 the model is trained to shrink that excess. A model that stays in range is left alone. So is a field
-that has grown all the way, because its simulation may well do the same.
+that has grown all the way, because its simulation may well do the same, and one that is still
+growing at the end of its data. That shows in samples whose values lie beyond those of all
+*settled* samples, in which the field does not grow.
 
-No state is carried between batches but a buffer, so a gradient depends only on weights and batch.
+Only buffers carry state between batches, so a gradient depends only on weights and batch.
 """
 
 from __future__ import annotations
@@ -21,8 +23,11 @@ from torch.nn.parameter import UninitializedBuffer, is_lazy
 from learners.networks import infer
 
 BUFFER = "billow_range"  # (3, channels): the least and greatest values, and batches since a rollout
+SETTLED = "billow_settled_range"  # (2, SLOTS): the least and greatest values of settled samples
+SLOTS = 64  # further channels share them
 FADING = 1e-3  # of the range per batch, because the normalisation changes
 MARGIN, LOST_MARGIN = 0.15, 0.45  # in widths of the range: allowed, and where a rollout ends
+OUTGROWN = 0.05  # in widths of the settled range, by which growing data exceeds it
 ROUNDING = torch.finfo(torch.float32).eps
 STEPS_PER_BATCH = 15  # of a free rollout, on average
 TRAINED_STATES, TRAINED_STEPS = 4, 4
@@ -33,8 +38,9 @@ Step = Callable[[Tensor], Tensor]  # advances frames (states, history x channels
 
 
 def add_range(network: nn.Module) -> None:
-    """Register the buffer. Its size follows from the first batch."""
+    """Register the buffers. The size of the first follows from the first batch."""
     network.register_buffer(BUFFER, UninitializedBuffer())
+    network.register_buffer(SETTLED, torch.zeros(2, SLOTS), persistent=False)  # weights may lack it
 
 
 def range_buffer(network: nn.Module, channels: int) -> Tensor:
@@ -61,6 +67,30 @@ def note_batch(network: nn.Module, frames: Tensor, steps: int) -> bool:
     return is_due
 
 
+@torch.no_grad()
+def note_growth(network: nn.Module, start: Tensor, end: Tensor, rollout_length: float) -> Tensor:
+    """Include a batch in the settled range. Return for each channel whether its data outgrows it.
+
+    Args:
+        network: Has the buffers.
+        start: The latest input frames, (batch, channels, *grid).
+        end: The last targets.
+        rollout_length: The steps of a free rollout over those from `start` to `end`.
+    """
+    low, high, _ = range_buffer(network, start.shape[1])
+    cells = torch.stack([start, end]).flatten(3)
+    lows, highs = cells.aminmax(dim=3)
+    sizes = (cells - (low + high)[:, None] / 2).square().mean(dim=3).sqrt()
+    gains = [lows[0] - lows[1], highs[1] - highs[0], 2 * (sizes[1] - sizes[0])]
+    is_settled = rollout_length * torch.stack(gains).amax(dim=0) <= MARGIN * (high - low)
+    slots = torch.arange(len(low), device=low.device) % SLOTS
+    least, greatest = network.get_buffer(SETTLED).mul_(1 - FADING)
+    least.scatter_reduce_(0, slots, (lows * is_settled).amin(dim=(0, 1)).to(least), "amin")
+    greatest.scatter_reduce_(0, slots, (highs * is_settled).amax(dim=(0, 1)).to(least), "amax")
+    least, greatest = least[slots], greatest[slots]
+    return torch.maximum(least - low, high - greatest) > OUTGROWN * (greatest - least)
+
+
 @dataclass(frozen=True)
 class FreeRollout:
     """One rollout of a model.
@@ -70,12 +100,14 @@ class FreeRollout:
         low: The least value of each channel in the data.
         high: The greatest.
         scale: The unit of each channel's loss, to broadcast with a state.
+        is_growing: Whether the data shows that of each channel; see `note_growth`.
     """
 
     step: Step
     low: Tensor
     high: Tensor
     scale: Tensor | float
+    is_growing: Tensor | bool = False
 
     def loss(self, start: Tensor, steps: int) -> Tensor | None:
         """Return the mean RMS excess of a rollout from one state, or None if it is sound."""
@@ -121,7 +153,7 @@ class FreeRollout:
                     return
 
     def _grows(self, moments: Tensor, is_outside: Tensor) -> bool:
-        """Return whether the variance of all channels, or each that is outside, grew steadily."""
+        """Return whether the variance of all channels, or each channel that is outside, grows."""
         if len(moments) < 2 * GROWTH_BLOCKS:  # too short to tell
             return True
         blocks = torch.stack([block.mean(dim=0) for block in moments.tensor_split(GROWTH_BLOCKS)])
@@ -129,7 +161,7 @@ class FreeRollout:
         drift = mean_gains.sum(dim=0)
         is_far = drift.abs() > MARGIN * (self.high - self.low)
         drifts = is_far & (mean_gains * drift > 0).all(dim=0)
-        grows = drifts | (variance_gains > 0).all(dim=0)
+        grows = drifts | (variance_gains > 0).all(dim=0) | self.is_growing
         is_explained = is_outside.any() and grows[is_outside].all()
         return bool(is_explained or (variance_gains.sum(dim=1) > 0).all())
 

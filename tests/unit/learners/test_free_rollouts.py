@@ -106,6 +106,53 @@ def test_the_range_outlasts_a_batch_and_rollouts_come_at_a_fixed_cost():
     assert range_buffer(network, 1)[:2, 0].tolist() == pytest.approx([-3, 3], rel=0.01)
 
 
+# The amplitudes in 200 outputs.
+OUTGROWING = {
+    "decay, then growth": lambda t: 0.97**t + 2 * 1.03 ** (t - 200),
+    "fluctuation, then growth": lambda t: 1 + 0.3 * math.sin(t / 4) + 2 * 1.04 ** (t - 200),
+    "rest, then a slow rise": lambda t: 1 + max(0, t - 120) / 160,
+}
+BOUNDED = {
+    "stationary": lambda t: 1,
+    "decay": lambda t: 0.97**t,
+    "fluctuation": lambda t: 1 + 0.5 * math.sin(t / 4) * math.sin(t / 17),
+    "saturation": lambda t: 1 / (1 + math.exp(6 - t / 12)),
+}
+
+
+class Late(nn.Module):
+    """Damps the first channel, and lets the second outgrow any data after 100 steps."""
+
+    def __init__(self):
+        super().__init__()
+        self.gain = nn.Parameter(torch.tensor(1.0))
+        self.calls = 0
+
+    def forward(self, fields):
+        self.calls += 1
+        return fields * channels(0.9, self.gain * (0.99 if self.calls < 100 else 1.06))
+
+
+@pytest.mark.parametrize("unroll", [1, 4])
+@pytest.mark.parametrize("name", [*OUTGROWING, *BOUNDED])
+def test_late_growth_is_opposed_only_if_the_data_does_not_show_it(name, unroll):
+    amplitude = (OUTGROWING | BOUNDED)[name]
+    data = torch.stack(
+        [channels(5 * 0.9**t * WAVE, amplitude(t) * torch.sin(X - t)) for t in range(200)]
+    )
+    gradients = []
+    for steps in (None, 300):
+        model = Supervised(network=Late(), input_frames=1, free_rollout=steps)
+        network, generator = model.build(), torch.Generator().manual_seed(0)
+        for _ in range(40):
+            starts = torch.randint(200 - unroll, (8,), generator=generator)
+            targets = data[starts[:, None] + 1 + torch.arange(unroll)]
+            network.calls = 0
+            total = model.losses(network, {"input": data[starts], "target": targets}, generator)
+        gradients.append(float(torch.autograd.grad(total["total"], network.gain)[0]))
+    assert (gradients[1] != gradients[0]) == (name in BOUNDED)
+
+
 class Unstable(nn.Module):
     """Damps the first channel, and amplifies the second. The third is given."""
 
