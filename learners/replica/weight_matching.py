@@ -18,6 +18,7 @@ from learners.runtime.compiled import plain_names
 from learners.state.snapshots import WEIGHTS, load_weights, weight_tensors
 from learners.supervised import LOSS, NetworkWithLoss
 from learners.supervision.free_rollouts import BUFFER as RANGE
+from learners.supervision.free_rollouts import SETTLED
 from workflow.data.types import Array
 
 log = logging.getLogger(__name__)
@@ -95,7 +96,8 @@ def load_billow_weights(network: nn.Module, state: Mapping[str, Array]) -> Lefto
     left.missing += [n for n, key in own_keys.items() if n not in names and key not in constants]
     left.unused += [source for name, source in names.items() if source and name not in own]
     for listed in (left.missing, left.unused):
-        listed[:] = [name for name in listed if not (name.startswith(f"{LOSS}.") or name == RANGE)]
+        kept = (name for name in listed if name not in (RANGE, SETTLED))
+        listed[:] = [name for name in kept if not name.startswith(f"{LOSS}.")]
     return left
 
 
