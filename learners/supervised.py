@@ -70,6 +70,7 @@ log = logging.getLogger(__name__)
 LOSS = "billow_loss"  # attribute of the network that holds the loss
 FINDINGS = "billow_loss_findings"  # and what is known of it
 FREE_WEIGHT = 0.5  # of the loss of a free rollout
+MEAN_ERRORS = (nn.functional.mse_loss, nn.functional.l1_loss)
 LOGITS = re.compile(r"logits|[:.]cross_?entropy|[:.]nll_?loss", re.I)
 
 
@@ -638,7 +639,7 @@ class Supervised:
             output, target = self._without_invalid_cells(output, target, valid)
             if type(loss) in (RelativeError, RootMeanSquareError):
                 return {"total": loss(output, target, valid)}
-            if self._has_torch_loss and not self.predicts_logits:  # a mean that is 0 without errors
+            if self._has_mean_error(loss):
                 return {"total": loss(output, target) * (valid.numel() / valid.sum().clamp(min=1))}
         result = loss(output, target, **keywords)
         terms = dict(result) if isinstance(result, Mapping) else {"total": result}
@@ -658,6 +659,12 @@ class Supervised:
         if self.loss is None or self.loss.use.startswith("torch."):
             return True
         return type(self.loss.target).__module__ == nn.modules.loss.__name__
+
+    def _has_mean_error(self, loss: object) -> bool:
+        """Return whether the loss is one of torch's means that are 0 without errors."""
+        if isinstance(loss, nn.MSELoss | nn.L1Loss | nn.SmoothL1Loss | nn.HuberLoss):
+            return self._has_torch_loss and loss.reduction == "mean"
+        return loss in MEAN_ERRORS
 
     def _needs_equal_shapes(self, output: Tensor, target: Tensor) -> bool:
         """Return whether different shapes would be a mistake.

@@ -68,6 +68,8 @@ class LossFindings:
         corrected = dict(terms)
         for name in terms.keys() & self.dilutions.keys():
             power, offset = self.dilutions[name]
+            if not power:  # the offset of a sum grows with the batch
+                offset *= valid.numel()
             corrected[name] = (terms[name] - offset * (1 - share)) / share**power
         return corrected
 
@@ -93,7 +95,8 @@ class LossFindings:
 class Dilution(NamedTuple):
     """How a term changes if only a `share` of the cells is valid, and the others are 0.
 
-    It becomes `term * share**power + offset * (1 - share)`.
+    It becomes `term * share**power + offset * (1 - share)`. A sum has the power 0, and its offset
+    is that of each cell.
     """
 
     power: float = 0.0
@@ -121,15 +124,20 @@ def find_dilutions(loss: Callable[..., Any], like: Tensor) -> dict[str, Dilution
 
     zeros = torch.zeros_like(pair)
     first_half = torch.arange(like.shape[-1], device=like.device) < like.shape[-1] / 2
-    halves = terms(torch.cat([pair, zeros], dim=-1)) or terms(pair * first_half)  # a fixed grid
     wholes, offsets = terms(pair), terms(zeros)
+    halves = terms(torch.cat([pair, zeros], dim=-1))
+    if not halves:  # the grid is fixed, but further samples still tell a sum from a mean
+        twice, padded = (terms(torch.cat([pair, more], dim=1)) for more in (pair, zeros))
+        sums = [name for name in twice if abs(twice[name]) > 1.2 * abs(wholes[name])]
+        halves = terms(pair * first_half) | {name: padded[name] for name in sums}
     found = {}
     for name in wholes.keys() & halves.keys():
         whole, half, offset = wholes[name], halves[name], offsets.get(name, 0.0)
-        options = [Dilution(power) for power in POWERS]
+        expected = {Dilution(power): whole * 0.5**power for power in POWERS}
         if offset and math.isfinite(offset):  # as in a cross-entropy
-            options.append(Dilution(1.0, offset))
-        found[name] = min(options, key=lambda d: abs(whole * 0.5**d.power + d.offset / 2 - half))
+            expected[Dilution(1.0, offset)] = (whole + offset) / 2
+            expected[Dilution(0.0, offset / like.numel())] = whole + offset
+        found[name] = min(expected, key=lambda option: abs(expected[option] - half))
     return found
 
 
