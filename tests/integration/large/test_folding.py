@@ -1,6 +1,7 @@
-"""`init` folds the smooth fields of a large grid, and all exports predict alike."""
+"""`init` offers to fold the smooth fields of a large grid, and all exports predict alike."""
 
 import os
+import re
 
 import numpy as np
 import pytest
@@ -42,6 +43,10 @@ def init(tmp_path, monkeypatch, capsys):
     return generate
 
 
+def with_offer(text):
+    return re.sub(r"^    network: .*\n.*\n    # (network: )", r"    \1", text, flags=re.MULTILINE)
+
+
 def network_of(text):
     return yaml.safe_load(text)["learners"]["model"]["network"]
 
@@ -58,8 +63,10 @@ def network_of(text):
     ],
     ids=["smooth", "land", "odd, with an offset", "shock", "rough", "small"],
 )
-def test_only_smooth_fields_on_a_large_grid_are_folded(init, field, fold):
-    assert network_of(init(field)).get("fold", 1) == fold
+def test_a_fold_is_only_offered_and_only_for_smooth_fields_on_a_large_grid(init, field, fold):
+    text = init(field)
+    assert "fold" not in network_of(text)
+    assert network_of(with_offer(text)).get("fold", 1) == fold
 
 
 @pytest.mark.medium
@@ -87,7 +94,7 @@ def test_a_stride_is_refused_where_nothing_advances(tmp_path, capsys):
 @pytest.mark.slow
 @pytest.mark.parametrize("trained_on", [np.s_[:, :], np.s_[1:, :]], ids=["even", "odd"])
 def test_the_exports_of_a_folded_model_take_even_and_odd_grids(init, trained_on):
-    config = yaml.safe_load(init(lambda t: beside_land(t)[trained_on], outputs=30))
+    config = yaml.safe_load(with_offer(init(lambda t: beside_land(t)[trained_on], outputs=30)))
     config["learners"]["model"] |= {"conserved": []}
     config["learners"]["model"]["network"] |= {"periodic": [False, True]}
     run = billow.run(config, "limits.max_steps=20", "learners.threads=1", out="run", inline=True)

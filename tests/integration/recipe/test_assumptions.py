@@ -260,6 +260,37 @@ def test_init_predicts_a_field_that_changes_late_or_in_one_member(capsys, output
 
 
 @pytest.mark.medium
+@pytest.mark.parametrize(
+    ("name", "attributes", "periodic"),
+    [
+        ("lat", {}, [False, True]),
+        ("j", {"units": "degrees_north"}, [False, True]),
+        ("y", {}, True),
+    ],
+)
+@pytest.mark.parametrize("has_poles", [False, True])
+def test_a_latitude_is_not_periodic_if_its_ends_are_alike(
+    capsys, name, attributes, periodic, has_poles
+):
+    latitudes = np.linspace(-90, 90, 37) if has_poles else np.arange(-87.5, 90, 5)
+    t, y, x = np.ix_(np.arange(12), np.radians(latitudes), np.arange(32) * np.pi / 16)
+    u = np.sin(2 * y + 0.7 + 0.2 * t) + np.cos(y) ** 2 * np.sin(x - 0.3 * t + 2 * y)
+    places = {name: (name, latitudes, attributes), "time": t.ravel()}
+    xr.Dataset({"u": (("time", name, "x"), u)}, places).to_netcdf("globe.nc")
+    assert main(["init", "--from", "globe.nc", "--axes", "time,y,x"]) == 0
+    model = yaml.safe_load(capsys.readouterr().out)["learners"]["model"]
+    assert model["network"]["periodic"] == periodic
+    assert ("repeated" in model) == (has_poles and periodic is True)
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize(("leak", "conserved"), [(0, [0]), (1e-5, None)])
+def test_init_declares_no_integral_that_the_run_would_refuse(capsys, leak, conserved):
+    settings = initialised(capsys, write("leak.bp5", leaking(0, 300, 1, leak)))
+    assert settings["learners"]["model"].get("conserved") == conserved
+
+
+@pytest.mark.medium
 def test_a_static_field_that_changes_after_the_sample_is_a_failure(capsys):
     settings = initialised(capsys, autumn("sample.nc", 12, onset=30))
     settings["source"]["contact"] = str(Path(autumn("all.nc", 60, onset=30)))

@@ -20,7 +20,8 @@ from workflow.commands.suggestion.inventory import Inventory
 from workflow.commands.suggestion.network_size import (
     SMOOTH_CELLS,
     SMOOTH_CHANGE_CELLS,
-    network_size,
+    NetworkSize,
+    folded_size,
 )
 from workflow.commands.suggestion.pairing import usual_interval
 from workflow.commands.suggestion.reach import Travel
@@ -60,11 +61,18 @@ class DomainSettings:
     def network(self, **sizes: int) -> dict[str, Any]:
         """Return the network for fields, with these numbers of channels and frames."""
         network = {"use": NETWORK, **sizes, "dimensions": len(self.travel.grid)}
-        size = network_size(self.travel, sizes["channels"], self.is_smooth)
-        network |= size._asdict() if size.fold > 1 else {"reach": size.reach}
+        network["reach"] = self.travel.reach()
         if any(self.periodic):
             network["periodic"] = True if all(self.periodic) else [*self.periodic]
         return network
+
+    def folded(self, network: Mapping[str, Any]) -> dict[str, Any] | None:
+        """Return a cheaper form of `network`, if one suits the sample.
+
+        It is only offered, because a sample cannot show that the fields stay smooth.
+        """
+        size = folded_size(self.travel, network["channels"]) if self.is_smooth else None
+        return None if size is None else {**network, **size._asdict()}
 
     def longer_step_cost(self, channels: int) -> float | None:
         """Return the arithmetic per output with LONGER_STRIDE over the present one, if it works."""
@@ -72,7 +80,7 @@ class DomainSettings:
         if self.travel.stride > 1 or longer.cells is None or longer.cells > longer.followed_cells():
             return None
         own, other = (
-            network_size(travel, channels, self.is_smooth).cost(channels, len(travel.grid))
+            NetworkSize(travel.reach()).cost(channels, len(travel.grid))
             for travel in (self.travel, longer)
         )
         return other / own / LONGER_STRIDE
@@ -115,10 +123,12 @@ def domain_settings(
 
     periodic, repeated, evidence = [], [], travel.evidence()
     for axis in range(len(shape) - 1):
+        name = axis_name(axis, len(shape) - 1, outputs[0].axes)
         finding, count = _judge_axis([output.lines[axis] for output in outputs])
+        if name in outputs[0].latitudes:  # its two ends can be alike
+            finding, count = Finding(False, "it is a latitude"), 0
         periodic.append(bool(finding.holds))
         repeated.append(count)
-        name = axis_name(axis, len(shape) - 1, outputs[0].axes)
         evidence.append(_sentence(f"axis {name}", "periodic", finding))
     if steady:
         return DomainSettings(travel, periodic, (), evidence, repeated=repeated)
@@ -206,6 +216,8 @@ def _judge_channel(
     finding = judge_drifts(
         [later.drifts[weighting][channel] for _, later in changes if later.drifts]
     )
+    if finding.holds and any(later.has_drifted[weighting][channel] for _, later in changes):
+        return Finding(False, "its mean drifts slowly")
     bounded = [axis for axis, wraps in enumerate(periodic) if not wraps]
     if not (finding.holds and bounded):
         return finding

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from itertools import chain as chained
 from itertools import islice, pairwise
@@ -17,6 +17,7 @@ from workflow.commands.suggestion.cell_sizes import Weighting
 from workflow.commands.suggestion.inventory import Inventory, readable_iterations
 from workflow.data import plugins
 from workflow.data.abilities.patches import is_part
+from workflow.data.contract import DataContract
 from workflow.data.protocols import Transform
 from workflow.data.tiles import WHOLE, make_slabs, make_tiles
 from workflow.data.types import Array, Box, Dropped, Sample
@@ -24,8 +25,8 @@ from workflow.data.windows.steps import INPUT, TARGET
 from workflow.data.windows.trajectories import place_of
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import Pipeline
-from workflow.scoring.cell_weights import MEASURE, CellWeights
-from workflow.scoring.domain import drift_ratio, line_cells, sums_of, weights_along_axes
+from workflow.scoring.cell_weights import LATITUDE, MEASURE, CellWeights
+from workflow.scoring.domain import Drift, drift_ratio, line_cells, sums_of, weights_along_axes
 from workflow.scoring.travel import MAX_CHANNELS, examined_cells
 from workflow.streams.openpmd.iteration import Iteration
 
@@ -43,6 +44,8 @@ class Output(NamedTuple):
         follows: Whether it is the next output of the one that was read before it.
         drifts: By weighting and channel, since the previous output that was read, if that is of its
             member.
+        has_drifted: By weighting and channel, whether a run would have refused its mean by now.
+        latitudes: The axes that are such.
         sizes: The areas or volumes of the cells, if the data declares any and this is the first.
     """
 
@@ -52,7 +55,9 @@ class Output(NamedTuple):
     middle: Array
     follows: bool
     drifts: Sequence[Sequence[float | None]] | None
+    has_drifted: Sequence[Sequence[bool]]
     has_zero_mean: Sequence[bool]
+    latitudes: Collection[str] = ()
     sizes: Array | None = None
 
 
@@ -98,14 +103,25 @@ def examine(
                 if (first := next(slabs, None)) is None:
                     continue
                 declared = CellWeights.declared(pipeline.contract, chain, TARGET)
-                reduced = _Reduced(first, reading, None if previous else declared)
+                reduced = _Reduced(first, place, reading, None if previous else declared)
                 for slab in chained([first], slabs):
                     reduced.add(slab)
                 if previous is None or previous.shape == reduced.shape:
                     labels = [channel.label for channel in pipeline.contract.channels(records)]
-                    yield reduced.after(previous, labels, is_next=place in successors)
+                    output = reduced.after(previous, labels, is_next=place in successors)
+                    yield output._replace(latitudes=_latitudes(pipeline.contract))
                     previous = reduced
             iteration.release()
+
+
+def _latitudes(contract: DataContract) -> set[str]:
+    """A name counts only where the attributes say nothing."""
+    dimensions = chained.from_iterable(contract.dimensions.values())
+    return {
+        one.axis
+        for one in dimensions
+        if one.kind == "latitude" or (not one.kind and LATITUDE.fullmatch(one.name))
+    }
 
 
 def _grids_of(iteration: Iteration, *, in_slabs: bool) -> list[Sequence[Box]]:
@@ -142,7 +158,9 @@ class _Cells:
 class _Reduced:
     """Some cells and the sums of one output."""
 
-    def __init__(self, first: Sample, reading: Reading, declared: CellWeights | None) -> None:
+    def __init__(
+        self, first: Sample, place: int, reading: Reading, declared: CellWeights | None
+    ) -> None:
         like, box = first.arrays[TARGET], first.box
         stored = [*like.shape[1:]]
         if box.domain is not None and is_part(box):
@@ -151,6 +169,8 @@ class _Reduced:
         spacing = math.ceil((math.prod(grid) / SPREAD_CELLS) ** (1 / len(grid)))
         self.shape = (len(like), *grid)
         self._simulation = place_of(first)[0]
+        self._place = place  # among the outputs of the source
+        self._first_place = place  # that was read of its simulation
         self._axes = box.axes
         self._lines = [_Cells(line_cells(grid, axis), like) for axis in range(len(grid))]
         self._middle = _Cells(examined_cells(grid), like)
@@ -159,6 +179,7 @@ class _Reduced:
             weights_along_axes(one.sizes, reading.repeated, stored) for one in reading.weightings
         ]
         self._sums = np.zeros((len(self._weights), len(like), 3))
+        self._totals = [[Drift()] * len(like) for _ in self._weights]
         self._declared = declared
         self._sizes: list[Array | None] = []
 
@@ -179,6 +200,10 @@ class _Reduced:
         drifts = None
         if previous is not None and previous._simulation == self._simulation:
             drifts = self._drifts(previous)
+            self._totals, self._first_place = previous._totals, previous._first_place
+        pairs = zip(self._totals, self._sums, strict=True)
+        self._totals = [[*map(Drift.after, totals, sums)] for totals, sums in pairs]
+        outputs = 1 + self._place - self._first_place
         _, means, squares = (self._sums[0] / self._sums[0, :, :1]).T
         sizes = [own for own in self._sizes if own is not None]
         return Output(
@@ -188,6 +213,7 @@ class _Reduced:
             middle=self._middle.values[:MAX_CHANNELS].astype(np.float32),
             follows=is_next and drifts is not None,
             drifts=drifts,
+            has_drifted=[[one.is_harmful(outputs) for one in own] for own in self._totals],
             has_zero_mean=(means**2 <= ZERO_MEAN**2 * (squares - means**2)).tolist(),
             sizes=np.concatenate(sizes) if sizes else None,
         )

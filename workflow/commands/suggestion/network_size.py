@@ -1,4 +1,4 @@
-"""Choose whether the network of `billow init` folds blocks of cells, and estimate its cost."""
+"""Estimate the cost of the network of `billow init`, and size one that folds blocks of cells."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from workflow.commands.suggestion.reach import Travel, is_large
 
 FOLD = 2
 WIDTH, MOST_WIDTH = 16, 32  # the former is the default of `GatedNet`
-SMOOTH_CELLS = 8  # the typical wavelength from which a field is folded
+SMOOTH_CELLS = 8  # the typical wavelength from which a field may be folded
 SMOOTH_CHANGE_CELLS = 5  # and that of its change, which is rougher even in a smooth flow
 SHORT_AXIS = 64  # cells, below which an odd length costs more than folding saves
 MOST_COST = 0.6  # of a folded network over a plain one, which is somewhat more accurate
@@ -30,14 +30,14 @@ class NetworkSize(NamedTuple):
         return (2 * gates * self.width**2 + (2 * self.width + values) * values) / cells
 
 
-def network_size(travel: Travel, channels: int, is_smooth: bool) -> NetworkSize:
-    """Return a folded network for a large grid of smooth fields, and otherwise a plain one."""
+def folded_size(travel: Travel, channels: int) -> NetworkSize | None:
+    """Return a folded network, if the grid is large and that saves enough."""
     plain, grid = NetworkSize(travel.reach()), travel.grid
     divides = all(length % FOLD == 0 or length >= SHORT_AXIS for length in grid)
-    if not (is_large(grid) and len(grid) > 1 and divides and is_smooth):
-        return plain
+    if not (is_large(grid) and len(grid) > 1 and divides):
+        return None
     values = FOLD ** len(grid) * channels
     width = min(max(WIDTH, 8 * math.ceil(values / 8)), MOST_WIDTH)
     folded = NetworkSize(travel.reach(FOLD), width, FOLD)
     is_cheaper = folded.cost(channels, len(grid)) <= MOST_COST * plain.cost(channels, len(grid))
-    return folded if is_cheaper else plain
+    return folded if is_cheaper else None
