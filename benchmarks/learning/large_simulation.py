@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 import subprocess
 import sys
 import tempfile
@@ -85,13 +86,18 @@ class Study:
         return peak
 
 
+def with_fold(config: str) -> str:
+    """Return a config of `init` with the folded network that it offers, if it offers one."""
+    return re.sub(r"^    network: .*\n.*\n    # (network: )", r"    \1", config, flags=re.MULTILINE)
+
+
 @contextmanager
 def study(kind: str, cells: int, axes: int) -> Iterator[Study]:
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as name:
         found = Study(kind, cells, axes, Path(name))
         call(found.solver(f"sample.bp5:{SAMPLE}"), folder=found.folder)
         config = call([*BILLOW, "init", "--from", "sample.bp5"], folder=found.folder)
-        (found.folder / "large.yaml").write_text(config)
+        (found.folder / "large.yaml").write_text(with_fold(config))
         yield found
 
 

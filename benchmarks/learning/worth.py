@@ -29,7 +29,7 @@ import billow
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row
 from benchmarks.learning import large_case
-from benchmarks.learning.large_simulation import BILLOW, FEW_STEPS
+from benchmarks.learning.large_simulation import BILLOW, FEW_STEPS, with_fold
 from benchmarks.learning.worth_flows import FLOWS, Flow
 from workflow.data.types import Array
 from workflow.scoring.field_scores import vrmse
@@ -99,7 +99,7 @@ def model_points(flow: Flow, trials: Sequence[Trial], overrides: Sequence[str]) 
         large_case.write(outputs_of(flow, TRAINING_SEED), [f"{name}/train.bp5:{TRAINING_OUTPUTS}"])
         for stride in STRIDES:
             init = [*BILLOW, "init", "--from", "train.bp5", "--stride", str(stride)]
-            (folder / "config.yaml").write_text(call(init, folder=folder))
+            (folder / "config.yaml").write_text(with_fold(call(init, folder=folder)))
             train = [*BILLOW, "run", "config.yaml", "learners.threads=1", *overrides]
             call([*train, "--inline", "--out", f"run-{stride}"], folder=folder)
             advance = partial(predicted, billow.load_model(folder / f"run-{stride}"), stride)

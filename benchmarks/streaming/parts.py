@@ -25,7 +25,7 @@ import billow
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row, show
 from benchmarks.learning import large_case
-from benchmarks.learning.large_simulation import BILLOW, FEW_STEPS, Rows, accuracy
+from benchmarks.learning.large_simulation import BILLOW, FEW_STEPS, Rows, accuracy, with_fold
 from workflow.data.types import Array
 from workflow.system.processes import python_environment
 
@@ -73,6 +73,7 @@ def costs(cells: int, outputs: int, *, predicts: bool = True) -> tuple[dict[str,
         call([*WRITER, "sample.bp5", str(cells), str(SAMPLE)], folder=folder)
         init = [*BILLOW, "init", "--from", "sample.bp5"]
         peaks = {"init": peak_memory(init, folder, "large.yaml")}
+        (folder / "large.yaml").write_text(with_fold((folder / "large.yaml").read_text()))
         peaks["check"] = peak_memory([*BILLOW, "check", "large.yaml"], folder, "check.txt")
         run = [*BILLOW, "run", "large.yaml", "source.contact=live.sst", *FEW_STEPS, "--out", "run"]
         solver = [*WRITER, "live.sst", str(cells), str(outputs)]
@@ -127,7 +128,7 @@ def local_event() -> Rows:
         folder = Path(name)
         large_case.write(map(pulse, range(100)), [f"{name}/pulse.bp5:100"])
         config = call([*BILLOW, "init", "--from", "pulse.bp5"], folder=folder)
-        (folder / "pulse.yaml").write_text(config)
+        (folder / "pulse.yaml").write_text(with_fold(config))
         steps = "limits.steps_before_end=90", "limits.steps_after_end=60"
         call([*BILLOW, "run", "pulse.yaml", *steps, "--inline", "--out", "run"], folder=folder)
         predicted = billow.load_model(folder / "run")(pulse(110)[None])[0]
