@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import islice
 
 import numpy as np
@@ -30,6 +30,7 @@ from workflow.ingest.local.trained_chain import learns_whole_domain
 WINDOWS_PER_TURN = 4  # the outputs of the first give no samples
 HISTORIES_PER_TURN = 20  # the samples of the first have a padded history
 MEASURED = 2  # consecutive outputs, which show the activity
+ROW_CELLS = 2**22  # of neighbouring tiles that are examined as one
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -154,3 +155,18 @@ class BoxChoice:
             while excess and len(own) < limit:
                 own.append(excess.pop())
         return kept
+
+
+def unread_rows(boxes: Sequence[Box], chosen: Sequence[Box]) -> list[Box]:
+    """Return the other boxes. Tiles are joined along x, since an engine sends their whole rows."""
+    read = {box.index for box in chosen}
+    rows: list[Box] = []
+    for box in (box for box in boxes if box.index not in read):
+        last = rows[-1] if rows and box.tile else None
+        if last is not None and box.offset == (last.offset[0] + last.extent[0], *last.offset[1:]):
+            extent = (last.extent[0] + box.extent[0], *box.extent[1:])
+            if math.prod(extent) <= ROW_CELLS:
+                rows[-1] = replace(last, extent=extent)
+                continue
+        rows.append(box)
+    return rows

@@ -39,7 +39,6 @@ if TYPE_CHECKING:
 Packs = list[list[Sample | Frame]]  # one list per replay server; see `packing`
 Pack = Mapping[int, Any]  # the same in the driver, by group; see `detached.fetch_list`
 JournalEvent = tuple[str, Mapping[str, Any]]  # its name and its fields
-EXAMINED_PER_BOX = 8  # boxes that may take as long as the timeout allows for transforming one
 
 
 class Admission(Enum):
@@ -106,7 +105,7 @@ class TransformRequest:
     @property
     def timeouts(self) -> float:
         """The multiple of `transforms.timeout_s` that the call may take."""
-        return 1 + len(self.examined) / (EXAMINED_PER_BOX * max(1, len(self.boxes)))
+        return 1 + len(self.examined) / max(1, len(self.boxes))
 
 
 class Share(NamedTuple):
