@@ -47,6 +47,9 @@ def build_ingest(
         _warn_of_skipping_readers(config)
     ordered = _ordered_stages(driver, plan, actors.groups, actors=count)
     windows = None if ordered is None else ordered.holders
+    assumptions = None
+    if ordered is not None:
+        assumptions = AssumptionCheck(plan.assumptions, ordered.windows, plan.iterations)
     coordinator: Callable[..., IngestCoordinator]
     if isinstance(source, MemberSource) and source.stream is not None:
         coordinator = partial(
@@ -77,7 +80,7 @@ def build_ingest(
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
         check=_contract_check(plan),
-        assumptions=ordered and AssumptionCheck(plan.assumptions, ordered.windows, plan.iterations),
+        assumptions=assumptions,
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
         backlog=_allows_backlog(config, inline=inline),
         choice=BoxChoice.of(config, plan.chain),

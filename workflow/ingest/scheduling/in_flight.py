@@ -34,7 +34,7 @@ from workflow.ingest.activity import Activity, planes_of
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.transform_actor import BY_CHOICE
 from workflow.ingest.assumption_check import AssumptionCheck, Output, state_of
-from workflow.ingest.box_choice import MEASURED, BoxChoice
+from workflow.ingest.box_choice import MEASURED, BoxChoice, unread_rows
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.descriptors import SketchHistory
 from workflow.ingest.holding_out import HeldOutSelector, NewestOutputs
@@ -441,9 +441,8 @@ class InFlight:
         ordinal, member = iteration.ordinal, iteration.member
         iteration.is_whole = self._assumptions.examines(chosen[0], ordinal, member)
         if iteration.is_whole:
-            read = [box.index for box in chosen]
-            others = [box for box in iteration.boxes if box.index not in read]
-            iteration.examined = {index: others[i :: len(read)] for i, index in enumerate(read)}
+            rows = unread_rows(iteration.boxes, chosen)
+            iteration.examined = {box.index: rows[i :: len(chosen)] for i, box in enumerate(chosen)}
 
     def _deal(
         self, boxes: Sequence[Box], readers: Hosts, number: int
