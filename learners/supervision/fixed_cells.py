@@ -39,7 +39,8 @@ class Operation(NamedTuple):
 
 def operations_of(call: Callable[[], object]) -> list[Operation]:
     """Return those of a call whose fields have no samples."""
-    with _Recorder() as recorder:
+    recorder = _Recorder()
+    with recorder:
         call()
     return recorder.operations
 

@@ -88,7 +88,8 @@ def note_growth(network: nn.Module, start: Tensor, end: Tensor, rollout_length: 
     least.scatter_reduce_(0, slots, (lows * is_settled).amin(dim=(0, 1)).to(least), "amin")
     greatest.scatter_reduce_(0, slots, (highs * is_settled).amax(dim=(0, 1)).to(least), "amax")
     least, greatest = least[slots], greatest[slots]
-    return torch.maximum(least - low, high - greatest) > OUTGROWN * (greatest - least)
+    beyond: Tensor = torch.maximum(least - low, high - greatest)
+    return beyond.gt(OUTGROWN * (greatest - least))
 
 
 @dataclass(frozen=True)
