@@ -46,6 +46,7 @@ SECTIONS = {
     "Networks and losses": (
         "the settings of a model, such as `network`, `loss`, `flow` and `distance`",
         [
+            "learners.cell_net:",
             "learners.gated_net:",
             "learners.unet:",
             "learners.graph_network:",
@@ -87,6 +88,7 @@ PLUGINS = {
         "OldGradient OldWeights SignFlip Sometimes WrongPairs"
     ),
     "learners.autoencoder": "PointCloudVAE",
+    "learners.cell_net": "CellNet",
     "learners.components.distances": "Chamfer Sinkhorn Sliced",
     "learners.components.losses": "RelativeError RootMeanSquareError",
     "learners.deploy.skipping": "StochasticSkipping",
@@ -125,6 +127,7 @@ PLUGINS = {
     "transforms.spectrum": "LogSpectrum",
     "transforms.subsample": "Subsample",
     "transforms.symmetry": "Mirror",
+    "transforms.tables": "Rows Table",
     "workflow.averaging": "Cheapest Direct Grid Mesh Ring",
     "workflow.ingest.assignments": "Balanced Broadcast RoundRobin SameHostFirst Slabs",
     "workflow.votes.placements": "Fixed Latin Redrawn",

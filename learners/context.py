@@ -16,6 +16,7 @@ from learners.components.score_units import as_tensor, convert
 from learners.data.inputs import VALID
 from workflow.data.abilities import context_arrays
 from workflow.data.abilities.context_arrays import (
+    LAW,
     MEAN,
     PARAMETER,
     SPACING,
@@ -26,6 +27,7 @@ from workflow.data.abilities.context_arrays import (
     UNROLLED_STEP,
 )
 from workflow.data.plugins import Call, parameters_of, suggest_name
+from workflow.data.scaling import PowerLaw
 from workflow.data.types import Array
 from workflow.data.windows.steps import INPUT
 from workflow.errors import ConfigError, DataError
@@ -207,7 +209,10 @@ class LossContext:
                 f"{tuple(shape)}. Convert a whole array before you slice it, or name its array: "
                 "context.physical(tensor, 'input')."
             )
-        return tensor * std + mean
+        scaled = tensor * std + mean
+        if LAW + name in self._arrays:
+            return PowerLaw(*self._arrays[LAW + name][0]).expand(scaled.double()).type_as(scaled)
+        return scaled
 
     def _known(self, name: str, otherwise: str) -> Tensor:
         """Return an array of the context, which is on the CPU."""

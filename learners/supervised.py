@@ -22,7 +22,7 @@ from learners.components.field_memory import (
     with_memory,
 )
 from learners.components.input_noise import noisy_samples, pink, relative_amplitude
-from learners.components.integrals import keeping_integrals
+from learners.components.keeping import Keeping
 from learners.components.losses import RelativeError, RootMeanSquareError
 from learners.components.score_units import can_convert, convert, in_score_units
 from learners.components.segments import SegmentGradients
@@ -59,6 +59,7 @@ from learners.supervision.tiles import in_tiles
 from workflow.data.abilities.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.data.abilities.network_traits import NetworkFacts, NetworkTraits, declared_by
 from workflow.data.abilities.patches import RIM
+from workflow.data.constraints import check_settings
 from workflow.data.plugins import Call
 from workflow.data.windows.rollout import latest_frame
 from workflow.data.windows.steps import EDGES, INPUT, POSITIONS, TARGET
@@ -70,6 +71,7 @@ log = logging.getLogger(__name__)
 LOSS = "billow_loss"  # attribute of the network that holds the loss
 FINDINGS = "billow_loss_findings"  # and what is known of it
 FREE_WEIGHT = 0.5  # of the loss of a free rollout
+CORRECTION_WEIGHT = 0.25  # of the size of what the constraints have to correct
 MEAN_ERRORS = (nn.functional.mse_loss, nn.functional.l1_loss)
 LOGITS = re.compile(r"logits|[:.]cross_?entropy|[:.]nll_?loss", re.I)
 
@@ -119,6 +121,11 @@ class Supervised:
             batch is amplified up to 2.5 times, and the model learns to damp noise on it.
         conserved: The channels of the target, counted from 0, whose sum over the valid cells a
             prediction keeps. That is the sum over the whole grid, and not over a training patch.
+        bounds: For each channel of the target, null or its least and its greatest value in SI
+            units, either of which may be null.
+        sums: Sums across the channels that each cell keeps, such as that of all fractions. Each is
+            a list of coefficients by channel. A channel with bounds or in a sum needs a `scaling`
+            in the normaliser.
         cell_sizes: For each axis, null or the relative sizes of its distinct cells, which weight
             the sum of `conserved`. A list of up to four gives the outermost cells at both ends, and
             the others count 1: `[0.5]` is the trapezoidal rule, and `[0]` leaves out a ghost cell.
@@ -140,6 +147,7 @@ class Supervised:
             matters. Applied Brain Research states that it holds patents on the Legendre Memory
             Unit; check this before commercial use.
         input_frames: The `history` of `NextStep`. A run sets it where it is needed.
+        scaling: The normaliser's for the target. A run sets it where it is needed.
         network_seed: Seeds the network's constructor. A run sets it to that of `init_from`.
         inner_changes: With `predict_change`, a module inside the network also stops adding its
             input. A run sets it where it is needed.
@@ -172,6 +180,9 @@ class Supervised:
     damping: float = 0.0
     cell_sizes: tuple[tuple[float, ...] | None, ...] = ()
     repeated: tuple[int, ...] = ()
+    bounds: tuple[tuple[float | None, ...] | None, ...] = ()
+    sums: tuple[tuple[float, ...], ...] = ()
+    scaling: tuple[Mapping[str, float] | None, ...] = ()
 
     def __post_init__(self) -> None:
         for name in ("noise", "relative_noise", "damping"):
@@ -188,6 +199,7 @@ class Supervised:
             raise ConfigError("cell_sizes has no effect without conserved. Remove it.")
         if min(self.conserved, default=0) < 0:
             raise ConfigError(f"conserved counts channels from 0, got {[*self.conserved]}.")
+        check_settings(self.bounds, self.sums)
         for name in ("segment", "memory", "free_rollout"):
             count = getattr(self, name)
             if count is not None and count < 1:
@@ -216,6 +228,21 @@ class Supervised:
     def needs(self) -> Mapping[str, None]:
         """Return the names of the sample arrays, which may have any shape."""
         return dict.fromkeys(self.arrays or (*self.inputs, self.target))
+
+    @cached_property
+    def keeping(self) -> Keeping:
+        """What its predictions keep."""
+        return Keeping(
+            bounds=self.bounds, sums=self.sums, conserved=self.conserved, scaling=self.scaling
+        )
+
+    def unconstrained(self) -> Supervised:
+        """Return the model that keeps nothing, for a caller who does so in physical units."""
+        return replace(self, bounds=(), sums=(), conserved=(), cell_sizes=())
+
+    @property
+    def _needs_latest_frame(self) -> bool:
+        return bool(self.predict_change or self.conserved or self.bounds or self.sums)
 
     @property
     def needs_context(self) -> bool:
@@ -332,7 +359,7 @@ class Supervised:
         return {self.target: with_repeats(output, repeated)}
 
     def _predict_distinct(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
-        if not (self.predict_change or self.conserved):
+        if not self._needs_latest_frame:
             return self._forward(network, arrays)
         inputs = arrays[INPUT]
         output = self._forward(network, arrays)
@@ -344,9 +371,9 @@ class Supervised:
         if valid is not None:
             valid = latest_frame(valid, self.input_frames, channels=change.shape[1])
         if RIM in arrays:  # a patch exchanges with the rest
-            return latest + change
+            return latest + self.keeping.in_cells.allowed(change, latest, None)
         weights = cell_weights(change, self.cell_sizes, valid)
-        return latest + keeping_integrals(change, self.conserved, weights)
+        return latest + self.keeping.allowed(change, latest, weights)
 
     def _forward(self, network: nn.Module, arrays: Mapping[str, Tensor]) -> Tensor:
         if self.memory:
@@ -366,7 +393,7 @@ class Supervised:
     def _call(
         self, network: nn.Module, keywords: Mapping[str, Any], inputs: Sequence[Tensor]
     ) -> Tensor:
-        if self.predict_change or self.conserved:  # a network may work in place
+        if self._needs_latest_frame:  # a network may work in place
             named = zip_longest(self.inputs, inputs)
             inputs = [x.clone() if name == INPUT else x for name, x in named]
         with self._precision(inputs[0]):
@@ -516,19 +543,26 @@ class Supervised:
         change = change[: len(amplitude)]
         valid = None if valid is None else valid[: len(amplitude)]
         frames = [amplitude * self._noise_like(change, generator) for _ in range(self.input_frames)]
-        # The model could not remove noise from an integral that it keeps.
-        return torch.cat([self._without_integrals(one, valid, rollout) for one in frames], dim=1)
+        # The model could not remove noise from an integral or a sum that it keeps.
+        latest, arrays = rollout.latest_frame()[: len(change)], rollout.arrays(0)
+        return torch.cat([self._allowed(self.keeping, x, latest, valid, arrays) for x in frames], 1)
 
-    def _without_integrals(
-        self, noise: Tensor, valid: Tensor | None, rollout: TrainingRollout
+    def _allowed(
+        self,
+        keeping: Keeping,
+        change: Tensor,
+        latest: Tensor,
+        valid: Tensor | None,
+        arrays: Mapping[str, Tensor],
     ) -> Tensor:
-        if not (self.repeated or self.cell_sizes) or RIM in rollout.arrays(0):
-            return keeping_integrals(noise, self.conserved, valid)
-        repeated = self.repeated or (0,) * (noise.ndim - 2)
-        noise = without_repeats(noise, repeated)
+        """Return `Keeping.allowed` of stored cells, some of which may be repeated."""
+        if not (self.repeated or self.cell_sizes) or RIM in arrays:
+            return keeping.allowed(change, latest, valid)
+        repeated = self.repeated or (0,) * (change.ndim - 2)
+        change, latest = without_repeats(change, repeated), without_repeats(latest, repeated)
         valid = None if valid is None else without_repeats(valid, repeated)
-        weights = cell_weights(noise, self.cell_sizes, valid)
-        return with_repeats(keeping_integrals(noise, self.conserved, weights), repeated)
+        weights = cell_weights(change, self.cell_sizes, valid)
+        return with_repeats(keeping.allowed(change, latest, weights), repeated)
 
     def _damping_loss(
         self,
@@ -557,7 +591,8 @@ class Supervised:
                 output, _ = self._scored(now, output)
             else:
                 keywords = self._loss_keywords(now, training=training)
-                output, valid = self._scored(now, self.predict(network, now)[TARGET])
+                output, correction = self._corrected_step(network, now, latest, training=training)
+                output, valid = self._scored(now, output)
                 of_change = None
                 if self.predict_change and not self.needs_context:
                     of_change = partial(self._change_terms, network, now, output, latest, valid)
@@ -566,11 +601,34 @@ class Supervised:
                 else:
                     compared = _on_seeds(now, output, target, valid)
                     terms = self._terms(network, *compared, keywords, of_change)
+                terms = _with_gradient_of(terms, CORRECTION_WEIGHT, correction)
             if step + 1 < trained.stop:
                 self._check_shape(output, target)
                 rollout.advance(output)
             if step in trained:
                 yield checked_terms(terms)
+
+    def _corrected_step(
+        self, network: nn.Module, arrays: Mapping[str, Tensor], latest: Tensor, *, training: bool
+    ) -> tuple[Tensor, Tensor | None]:
+        """Return a prediction, and how much its sums and integrals were corrected.
+
+        No loss sees that part of the network's output, which could otherwise grow without limit.
+        """
+        if not (training and self.keeping.corrects_in_units):
+            return self.predict(network, arrays)[TARGET], None
+        own = self._only_bounded.predict(network, arrays)[TARGET]
+        valid = arrays.get(TARGET + VALID)
+        keeping = self.keeping.in_cells if RIM in arrays else self.keeping
+        output = latest + self._allowed(keeping, own - latest, latest, valid, arrays)
+        scale = change_scale(network, own) if self.predict_change else 1.0
+        return output, RootMeanSquareError(per_cell=True)(
+            own / scale, output.detach() / scale, valid
+        )
+
+    @cached_property
+    def _only_bounded(self) -> Supervised:
+        return replace(self.unconstrained(), bounds=self.bounds)
 
     def _change_terms(
         self,

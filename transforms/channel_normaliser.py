@@ -12,6 +12,7 @@ import numpy as np
 
 from transforms.normalise import ROUNDING, Float64, Moments, RunningNormaliser
 from workflow.data.arrays.stored import BLOCK, channel_moments, count_non_finite
+from workflow.data.scaling import WIDTH, PowerLaw, Scaling
 from workflow.data.types import Array, Sample
 from workflow.data.windows.steps import INPUT, TARGET, single_step
 from workflow.errors import ConfigError, DataError
@@ -38,17 +39,23 @@ class ChannelNormaliser(RunningNormaliser):
             so that a network can add its output to its input.
         fixed: By array, the "mean" and the "std" of each channel in SI units, in place of running
             statistics. Earlier frames in "input" follow "target", and may be left out.
+        scaling: By array, null or a fixed scaling for each channel, in place of running statistics.
+            It maps the range from "low" to "high" in SI units to that from -2 to 2. With a "power"
+            below 1, it first takes this power of magnitudes above "floor", or with 0 their
+            logarithm. Signs and zeros are kept. For "input", list only the channels after the
+            frames of "target".
     """
 
     # The moments describe one model step. Besides those of `RunningNormaliser`, they have
     # "<array>/axes", the number of grid axes, and whether any sample was "<array>/float64" or
     # "<array>/masked". `uncentred` applies only with "<array>/uncentred", because earlier releases
-    # centred such channels all the same.
+    # centred such channels all the same. All moments are those of physical values.
 
     arrays: tuple[str, ...] | None = None
     history: int = 0
     floor: float = 1e-150
     fixed: Mapping[str, Mapping[str, Sequence[float]]] = field(default_factory=dict)
+    scaling: Mapping[str, Sequence[Mapping[str, float] | None]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -59,6 +66,8 @@ class ChannelNormaliser(RunningNormaliser):
                 f"ChannelNormaliser.groups does not apply to '{grouped[0]}', which is normalised "
                 "by channel. List only the other arrays in 'arrays'."
             )
+        for spec in self.scaling.values():
+            Scaling.of(spec)
         for name, scale in self.fixed.items():
             is_complete = scale.keys() == {"mean", "std"} and len(scale["mean"]) == len(
                 scale["std"]
@@ -73,11 +82,12 @@ class ChannelNormaliser(RunningNormaliser):
     def check(self, makes: Mapping[str, tuple[int | None, ...] | None]) -> None:
         super().check(makes)
         known = [*filter(self._has_channels, makes)]
-        for name in self.fixed.keys() - known:
-            raise ConfigError(
-                f"ChannelNormaliser.fixed must name arrays with channels ({', '.join(known)}), "
-                f"got '{name}'."
-            )
+        for setting, names in (("fixed", self.fixed), ("scaling", self.scaling)):
+            for name in names.keys() - known:
+                raise ConfigError(
+                    f"ChannelNormaliser.{setting} must name arrays with channels "
+                    f"({', '.join(known)}), got '{name}'."
+                )
 
     def measure(self, sample: Sample) -> dict[str, Array]:
         arrays = single_step(sample.arrays, self.history, 0)
@@ -133,13 +143,14 @@ class ChannelNormaliser(RunningNormaliser):
         uncentred = self.uncentred
         if self.history and INPUT in uncentred:
             uncentred += (TARGET,)
-        return RunningNormaliser.for_scores(replace(self, history=0, uncentred=uncentred, fixed={}))
+        running = replace(self, history=0, uncentred=uncentred, fixed={}, scaling={})
+        return RunningNormaliser.for_scores(running)
 
     def _is_frozen(self, moments: Moments) -> bool:
         return bool(moments) and self._frozen(moments)
 
     def by_channel(self, name: str) -> bool:
-        """Return whether `channel_moments` and `scale` alone determine an array's treatment."""
+        """Return whether `channel_moments`, `power_law` and `scale` are all that it needs."""
         methods = (type(self).measure, type(self).normalise)
         unchanged = methods == (ChannelNormaliser.measure, ChannelNormaliser.normalise)
         return unchanged and self._has_channels(name)
@@ -148,11 +159,54 @@ class ChannelNormaliser(RunningNormaliser):
         if not self._has_channels(name):
             return super().normalise(name, stacked, moments)
         mean, std = self.scale(name, stacked, moments)
-        return _in_blocks(_standardised, stacked, mean, std, np.float32)
+        law = self.power_law(name, stacked, moments)
+        return _in_blocks(_standardised, stacked, (mean, std, *(law or ())), np.float32)
 
     def denormalise(self, name: str, stacked: Array, moments: Moments) -> Array:
         mean, std = self.scale(name, stacked, moments)
-        return _in_blocks(_restored, stacked, mean, std, self.dtype(name, moments))
+        law = self.power_law(name, stacked, moments)
+        return _in_blocks(_restored, stacked, (mean, std, *(law or ())), self.dtype(name, moments))
+
+    @cached_property
+    def compresses(self) -> bool:
+        """Whether any channel has a power law."""
+        return not all(Scaling.of(spec).is_linear for spec in self.scaling.values())
+
+    def power_law(self, name: str, stacked: Array, moments: Moments) -> PowerLaw | None:
+        """Return what compresses an array before its `scale` applies, shaped like that."""
+        if not (self.compresses and self._has_channels(name) and f"{name}/mean" in moments):
+            return None
+        scaling = self._scaling(name, moments)
+        if scaling.is_linear:
+            return None
+        return PowerLaw(*self._shaped(scaling.law, name, stacked, moments))
+
+    def complete_scaling(self, name: str, moments: Moments) -> Scaling:
+        """Return the scaling of all channels of one model step, with the running statistics."""
+        fixed, (mean, std) = self._scaling(name, moments), self._one_step(name, moments)
+        width = np.where(fixed.is_listed, fixed.width, WIDTH * std)
+        return fixed._replace(mean=mean, std=std, width=width)
+
+    def _scaling(self, name: str, moments: Moments) -> Scaling:
+        """Return that of one model step. The input frames follow the target."""
+        channels = len(moments[f"{name}/mean"])
+        if (name, channels) not in self._scalings:
+            spec = [*self.scaling.get(name, ())]
+            if self.history and name == INPUT:
+                frame = [*self.scaling.get(TARGET, ())]
+                frame += [None] * (len(moments[f"{TARGET}/mean"]) - len(frame))
+                spec = frame * self.history + spec
+            if len(spec) > channels:
+                raise ConfigError(
+                    f"transforms.normaliser.scaling lists {len(spec)} channels of '{name}', which "
+                    f"has {channels}."
+                )
+            self._scalings[name, channels] = Scaling.of(spec, channels)
+        return self._scalings[name, channels]
+
+    @cached_property
+    def _scalings(self) -> dict[tuple[str, int], Scaling]:
+        return {}
 
     def dtype(self, name: str, moments: Moments) -> type[np.floating]:
         """Return float32, or float64 if float32 would lose the signal of an array's values."""
@@ -171,22 +225,28 @@ class ChannelNormaliser(RunningNormaliser):
         """
         if not self._has_channels(name) or f"{name}/mean" not in moments:
             return super().scale(name, stacked, moments)
-        mean, std = self._one_step(name, moments)
+        mean, std = self._shaped(self._one_step(name, moments), name, stacked, moments)
+        return mean, std
+
+    def _shaped(
+        self, vectors: Sequence[Float64], name: str, stacked: Array, moments: Moments
+    ) -> list[Float64]:
+        """Make vectors by the channels of one model step broadcast against an array."""
+        count = len(vectors[0])
         axes = max(0, stacked.ndim - 2)
         if self.history and name != INPUT and axes - 1 == moments.get(f"{name}/axes"):
             axes -= 1  # the second axis counts the steps
         channels = stacked.shape[-1 - axes] if stacked.ndim > 1 else 1
-        if self.history and name == INPUT and channels > len(mean):  # given fields of several steps
+        if self.history and name == INPUT and channels > count:  # given fields of several steps
             first = self.history * len(moments[f"{TARGET}/mean"])
-            steps = (channels - first) // max(1, len(mean) - first)
-            mean, std = (np.r_[a[:first], np.tile(a[first:], steps)] for a in (mean, std))
-        if channels != len(mean):
+            steps = (channels - first) // max(1, count - first)
+            vectors = [np.r_[a[:first], np.tile(a[first:], steps)] for a in vectors]
+        if channels != len(vectors[0]):
             raise DataError(
                 f"Cannot normalise '{name}': it must have shape (samples, "
                 f"{len(moments[f'{name}/mean'])} channels, *grid), got {stacked.shape}."
             )
-        shape = (-1,) + (1,) * axes
-        return mean.reshape(shape), std.reshape(shape)
+        return [vector.reshape((-1,) + (1,) * axes) for vector in vectors]
 
     def with_history(self, history: int, moments: Moments) -> tuple[ChannelNormaliser, Moments]:
         """Return a normaliser and moments with the same scales, for another number of frames."""
@@ -231,7 +291,8 @@ class ChannelNormaliser(RunningNormaliser):
         mean[raw], variance[raw] = 0.0, 1.0
         std = np.sqrt(variance)
         size = np.abs(mean)
-        constant = std <= np.maximum(self.floor, rounding * size)
+        scaling = self._scaling(name, moments)
+        constant = (std <= np.maximum(self.floor, rounding * size)) & ~scaling.is_listed
         if constant.any():
             if (constant & (std > DOUBLE_ROUNDING * size) & (size > self.floor)).any():
                 self._warnings.warn(
@@ -242,6 +303,7 @@ class ChannelNormaliser(RunningNormaliser):
             std[constant] = np.where(size > self.floor, size, 1.0)[constant]
         if self.fixed:
             mean, std = self._with_fixed(name, np.array([mean, std]), moments)
+        mean, std = np.where(scaling.is_listed, [scaling.mean, scaling.std], [mean, std])
         return mean, std
 
     def _with_fixed(self, name: str, scale: Float64, moments: Moments) -> Float64:
@@ -303,37 +365,38 @@ class ChannelNormaliser(RunningNormaliser):
         return self.arrays is None or name in self.arrays
 
 
-def _standardised(values: Array, mean: Float64, std: Float64) -> Array:
+def _standardised(values: Array, mean: Float64, std: Float64, *law: Float64) -> Array:
+    if law:
+        values = PowerLaw(*law).compress(values.astype(np.float64))
     centred = values - mean
     centred *= 1 / std
     return centred
 
 
-def _restored(values: Array, mean: Float64, std: Float64) -> Array:
+def _restored(values: Array, mean: Float64, std: Float64, *law: Float64) -> Array:
     scaled = values * std
     scaled += mean
-    return scaled
+    with np.errstate(over="ignore"):  # a rollout may diverge
+        return PowerLaw(*law).expand(scaled) if law else scaled
 
 
 def _in_blocks(
-    formula: Callable[[Array, Float64, Float64], Array],
+    formula: Callable[..., Array],
     stacked: Array,
-    mean: Float64,
-    std: Float64,
+    constants: Sequence[Float64],
     dtype: type[np.floating],
 ) -> Array:
     """Apply a formula by channel. For large grids, its float64 values stay in the cache."""
+    mean, std, *_ = constants
     cells = math.prod(stacked.shape[stacked.ndim - mean.ndim + 1 :])
     per_channel = (*stacked.shape[-mean.ndim :][:1], *[1] * (mean.ndim - 1))
     is_by_channel = mean.shape == std.shape == per_channel  # a subclass's `scale` need not be
     if cells <= BLOCK or not is_by_channel:
-        return formula(stacked, mean, std).astype(dtype)
+        return formula(stacked, *constants).astype(dtype)
     source = np.asarray(stacked).reshape(-1, cells)
     out = np.empty(stacked.shape, dtype)
-    means = mean.reshape(-1, 1)
-    stds = std.reshape(-1, 1)
     for row, target in enumerate(out.reshape(-1, cells)):
-        scale = means[row % len(mean)], stds[row % len(mean)]
+        scale = [vector.reshape(-1, 1)[row % len(mean)] for vector in constants]
         for first in range(0, cells, BLOCK):
             target[first : first + BLOCK] = formula(source[row, first : first + BLOCK], *scale)
     return out

@@ -5,7 +5,8 @@
 A model trains on the file of one simulation, with the unedited config for each `--stride`. Every
 method then continues three other simulations on one thread, and the medians are reported. A coarse
 solver's start and result are resampled by their Fourier series, which is not timed.
-The flow `mixture` needs `pip install fipy`, and the quick form leaves it out.
+The flow `mixture` needs `pip install fipy`, and the quick form leaves it out. Nor does it have the
+costly local steps of `benchmarks.learning.worth_local`.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from threadpoolctl import threadpool_limits
 import billow
 from benchmarks.common.processes import call
 from benchmarks.common.rows import row
-from benchmarks.learning import large_case
+from benchmarks.learning import large_case, worth_local
 from benchmarks.learning.large_simulation import BILLOW, FEW_STEPS, with_fold
 from benchmarks.learning.worth_flows import FLOWS, Flow
 from workflow.data.types import Array
@@ -132,4 +133,5 @@ def run(quick: bool = False) -> list[dict[str, Any]]:
     threadpool_limits(1)  # idle threads of BLAS would spin, and double a solver's CPU time
     if quick:
         return compare("gas", FLOWS["gas"]._replace(cells=48), FEW_STEPS)
-    return [found for name, flow in FLOWS.items() for found in compare(name, flow)]
+    rows = [found for name, flow in FLOWS.items() for found in compare(name, flow)]
+    return rows + [found for name in worth_local.CASES for found in worth_local.compare(name)]

@@ -7,7 +7,7 @@ from statistics import NormalDist
 import torch
 from torch import Tensor
 
-from learners.components.integrals import spatial_mean
+from learners.components.keeping import spatial_mean
 
 NOISY_SHARE = 0.25  # of the samples; the others keep the model accurate on clean input
 LONGEST_WAVE = 32  # cells; longer waves of pink noise have about equal power

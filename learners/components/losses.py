@@ -43,12 +43,19 @@ class RootMeanSquareError(nn.Module):
 
     Its gradient has the same size for every sample. Under the mean squared error, the quiet phases
     of a simulation count for almost nothing. Cells that are not `valid` are left out.
+
+    Args:
+        per_cell: Treat each cell of a field, or each row of a table, as such a sample.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, per_cell: bool = False) -> None:
         super().__init__()
+        self.per_cell = per_cell
 
     def forward(self, output: Tensor, target: Tensor, valid: Tensor | None = None) -> Tensor:
+        if self.per_cell:
+            output, target = (x.movedim(1, -1).flatten(0, -2) for x in (output, target))
+            valid = None if valid is None else valid.movedim(1, -1)
         errors = (output - target).reshape(len(target), -1)
         if valid is None:
             norms: Tensor = torch.linalg.vector_norm(errors, dim=1)

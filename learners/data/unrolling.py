@@ -10,6 +10,7 @@ from torch import Tensor
 from learners.data.inputs import VALID
 from workflow.data.abilities.context_arrays import (
     EDGE_LENGTH,
+    LAW,
     MEAN,
     SEEDS,
     STD,
@@ -34,7 +35,7 @@ class TrainingRollout:
     def __init__(self, arrays: Mapping[str, Tensor], history: int) -> None:
         inputs = arrays[INPUT]
         self._constant = {
-            n: a for n, a in arrays.items() if n in OF_MESH or n.startswith((MEAN, STD, STEP))
+            n: a for n, a in arrays.items() if n in OF_MESH or n.startswith((MEAN, STD, LAW, STEP))
         }
         others = {INPUT, INPUT + VALID, *self._constant}
         self._by_step = {name: array for name, array in arrays.items() if name not in others}

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from learners.inference.loading import assemble
-from learners.inference.part import WHOLE_DOMAIN, halo_of
+from learners.inference.part import WHOLE_DOMAIN, halo_of, is_coupled
 from learners.inference.self_check import record
 from learners.supervised import Supervised
 from workflow.data.protocols import SELF_CHECK
@@ -30,6 +30,11 @@ def for_parts(arrays: Mapping[str, Array], about: Mapping[str, Any]) -> dict[str
     """
     if "halo" not in about:
         raise ConfigError("--part needs a network that declares a finite reach in its traits.")
+    if is_coupled(assemble(arrays, about, cpu=True).model):
+        raise ConfigError(
+            "--part leaves `conserved` to one shift by its caller, which would break this model's "
+            "bounds, sums or scaling. Export safetensors, and use `model.part`."
+        )
     model = {k: v for k, v in about["model"].items() if k not in WHOLE_DOMAIN}
     changed = {**about, "model": model, "part": True}
     if check := changed.pop(SELF_CHECK, None):

@@ -23,6 +23,7 @@ from workflow.data.types import Array
 from workflow.data.windows.rollout import latest_frame, masked_like
 from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.errors import DataError
+from workflow.scoring.channel_errors import ChannelScales
 from workflow.scoring.cost import StepTimer, describe_threads
 from workflow.scoring.doubts import Doubt, doubt_of_errors
 from workflow.scoring.drift_and_power import DriftAndPower, table_lines
@@ -192,6 +193,7 @@ class FieldEvaluation:
         periodic: See `DriftAndPower`.
         baselines: Arrays that estimate the target.
         steps: The length of the rollouts beyond the data; see `RolloutEvaluator.conclude`.
+        scales: Those of the training data.
         **options: Those of `RolloutEvaluator`.
 
     Attributes:
@@ -211,14 +213,20 @@ class FieldEvaluation:
         periodic: bool | Sequence[bool] | None = False,
         baselines: Sequence[str] = (),
         steps: int | None = None,
+        scales: ChannelScales | None = None,
         **options: Any,
     ) -> None:
         self._drift_and_power = DriftAndPower(periodic)
         self._rollouts = RolloutEvaluator(
-            self._predict_batch, history=history, horizon=horizon, unforced=interpolate, **options
+            self._predict_batch,
+            history=history,
+            horizon=horizon,
+            unforced=interpolate,
+            scales=scales,
+            **options,
         )
         self.timer = StepTimer()
-        self._floors = SpreadFloors()
+        self._floors = SpreadFloors(scales, is_table=options.get("is_table", False))
         self._baselines = baselines
         self._steps = steps
         self._draws = draws

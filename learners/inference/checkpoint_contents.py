@@ -16,7 +16,7 @@ from learners.inference.model_file import (
 )
 from learners.inference.rollout import input_frames
 from learners.inference.trust import RAGGED
-from transforms.fields import autoregressive_stage
+from transforms import tables
 from workflow.data import plugins
 from workflow.data.abilities import ragged
 from workflow.data.abilities.context_arrays import context_of
@@ -82,11 +82,11 @@ def build_header(
     for stage in chain:
         if supports(stage, DescribesUnits):
             units.update(stage.units())
-    window = autoregressive_stage(chain)
+    history = tables.input_frames(chain)
     is_whole = learns_whole_domain(chain, kept["replay"].get("augment", ()))
     return {
         **({"tiles": dict(WHOLE)} if is_whole else {}),
-        **({"history": window.history} if window else {}),
+        **({"history": history} if history else {}),
         "model": kept["learners.model"],
         "normaliser": kept["transforms.normaliser"],
         "transforms": kept["transforms.chain"],

@@ -1,7 +1,7 @@
 """A trained model as one function from physical inputs to physical outputs.
 
     parameters -> checks -> fill values -> boundaries -> normalise -> mask -> the model
-               -> denormalise -> mask -> boundaries
+               -> denormalise -> constraints -> mask -> boundaries
 
 Arrays, tensors, files, rollouts, `evaluate`, `infer` and the exports all call it. From the fill
 values on, its operations can be traced and differentiated if those of its `Scaler` can.
@@ -19,6 +19,7 @@ from torch import Tensor
 
 from learners.data.inputs import VALID, Shape, collated, field_names
 from learners.inference.boundaries import Boundaries
+from learners.inference.constrained import constrained, keeps_in_units
 from learners.inference.fill_values import as_tensor, tensor_without_fills
 from learners.inference.input_checks import InputCheck
 from learners.inference.methods import NOISE, Output, call_methods
@@ -62,6 +63,12 @@ class PhysicalFunction:
     def needs(self) -> Mapping[str, Shape]:
         """The arrays that the model accepts, with the shape of a sample."""
         return dict(self._trained.model.needs())
+
+    @cached_property
+    def model(self) -> Any:
+        """The model that `scaled` is to call. It leaves to that what is to be kept exactly."""
+        model = self._trained.model
+        return model.unconstrained() if keeps_in_units(model) else model
 
     @property
     def collates(self) -> bool:
@@ -110,11 +117,21 @@ class PhysicalFunction:
         """Normalise the inputs, call the model, and restore the units of its results."""
         outputs = model(self._normalised(scaler, inputs))
         try:
-            return {
+            results = {
                 key: scaler.denormalise(key[1], y) if key[1] else y for key, y in outputs.items()
             }
         except DataError as e:
             raise UnitlessOutput(*e.args) from e
+        whole, key = self._trained.model, ("predict", TARGET)
+        if self.model is not whole and key in results:
+            results[key] = constrained(
+                whole,
+                results[key],
+                inputs[INPUT],
+                masks=self._masks,
+                with_numpy=isinstance(scaler, ArrayScaler),
+            )
+        return results
 
     def masked(self, output: Tensor, inputs: Tensor) -> Tensor:
         """Return a predicted field with NaN where the latest frame of its input is invalid."""
@@ -170,7 +187,7 @@ class PhysicalFunction:
     def _computing(self, methods: Sequence[str]) -> Callable[[Tensors], Results]:
         for name in methods:
             self.method(name)
-        call = partial(call_methods, self._trained.model, methods=methods)
+        call = partial(call_methods, self.model, methods=methods)
         return partial(self.scaled, ArrayScaler(self._trained), partial(self.apply, call))
 
     def _on_host(self, arrays: Any) -> dict[str, Tensor]:

@@ -9,6 +9,8 @@ import torch
 from torch import Tensor, nn
 
 from learners.inference.trained import TrainedModel
+from workflow.data.abilities.transform_abilities import power_law_of
+from workflow.data.scaling import PowerLaw
 from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
 
@@ -84,6 +86,8 @@ class TensorScaler(nn.Module):
 class Scaling(nn.Module):
     """The map (x - mean) / std of one array, in float64 like `RunningNormaliser`.
 
+    Any power law of the normaliser comes before it.
+
     The mean and std of a normaliser that has no `scale` method are found by probing it.
 
     Args:
@@ -97,6 +101,7 @@ class Scaling(nn.Module):
 
     _mean: Tensor
     _std: Tensor
+    _law: Tensor | None
 
     def __init__(self, surrogate: TrainedModel, name: str, example: Array) -> None:
         super().__init__()
@@ -118,6 +123,8 @@ class Scaling(nn.Module):
         self._shape = np.shape(mean) if callable(getattr(normaliser, "scale", None)) else ()
         self.register_buffer("_mean", torch.tensor(_squeezed(mean)).double())
         self.register_buffer("_std", torch.tensor(_squeezed(std)).double())
+        law = power_law_of(normaliser, name, example, moments)
+        self.register_buffer("_law", torch.tensor(np.array(law)) if law else None)
         expected = normaliser.normalise(name, example.copy(), moments)
         if not np.allclose(
             self.normalise(torch.tensor(example)).numpy(), expected, 1e-3, 1e-3, equal_nan=True
@@ -138,7 +145,8 @@ class Scaling(nn.Module):
             )
 
     def normalise(self, x: Tensor) -> Tensor:
-        x = ((x.double() - self._mean) / self._std).float()
+        x = x.double() if self._law is None else self._power_law(self._law).compress(x.double())
+        x = ((x - self._mean) / self._std).float()
         if self._limit is None or x.ndim != 3:
             return x
         rows = torch.ones_like(x[:1, :, :1]).sum()  # as a tensor, since the number can vary
@@ -147,7 +155,12 @@ class Scaling(nn.Module):
         return torch.where(rare, x.clamp(-self._limit, self._limit), x)
 
     def denormalise(self, x: Tensor) -> Tensor:
-        return (x.double() * self._std + self._mean).to(self._dtype)
+        x = x.double() * self._std + self._mean
+        return (x if self._law is None else self._power_law(self._law).expand(x)).to(self._dtype)
+
+    @staticmethod
+    def _power_law(law: Tensor) -> PowerLaw:
+        return PowerLaw(law[0], law[1])
 
 
 def _squeezed(array: Array) -> Array:

@@ -14,6 +14,8 @@ import numpy as np
 
 from learners.components.folding import first_half
 from learners.gated_net import GatedNet
+from learners.inference.constrained import constrained, keeps_in_units
+from learners.inference.fill_values import as_tensor, without_fills
 from learners.inference.parameters import Named
 from learners.inference.trained import TrainedModel
 from learners.supervised import Supervised
@@ -45,11 +47,17 @@ def halo_of(traits: NetworkTraits) -> int | None:
     return math.ceil(traits.reach / traits.stride) * traits.stride + traits.stride - 1
 
 
+def is_coupled(model: Supervised) -> bool:
+    """Return whether a model keeps its integrals by more than one shift of each channel."""
+    return bool(model.conserved) and keeps_in_units(model)
+
+
 def _without_domain(model: CallableModel, is_divided: Sequence[bool]) -> CallableModel:
     """Return the model without what takes its input for the whole domain along divided axes."""
     whole = model.model
     repeated = [0 if cut else n for n, cut in zip(whole.repeated, is_divided, strict=False)]
-    own = replace(whole, conserved=(), cell_sizes=(), repeated=tuple(repeated))
+    own = whole.unconstrained() if is_coupled(whole) else whole
+    own = replace(own, conserved=(), cell_sizes=(), repeated=tuple(repeated))
     if "onnx" in model.about and (whole.conserved or own.repeated != whole.repeated):
         raise DataError("part: this graph is for the whole domain. Export it with --part.")
     changed = copy.copy(model)
@@ -79,6 +87,7 @@ class Part:
             none beyond a wall, and none along an axis that is not divided.
         cells: For each axis, the indices in the whole grid of the cells that a call takes.
         conserved: The channels whose integral the model keeps.
+        is_coupled: Whether it keeps them together with other constraints, or under a power law.
     """
 
     def __init__(self, model: CallableModel, grid: Sequence[int], cells: Sequence[slice]) -> None:
@@ -95,6 +104,7 @@ class Part:
         self._whole, self._traits = model.model, model.model.traits()
         self._width = model.halo
         self.conserved = [*model.about.get("conserved", self._whole.conserved)]
+        self.is_coupled = is_coupled(self._whole)
         self._is_gated = self._whole.network.target is GatedNet
         is_divided = [len(one) < length for one, length in zip(own, grid, strict=True)]
         self._model = _without_domain(model, is_divided)
@@ -153,7 +163,7 @@ class Part:
         Args:
             state: The input in the `cells`, (samples, channels, *cells).
             all_reduce: Returns the sum of an array over all parts, such as `comm.allreduce` of
-                mpi4py. A model with `conserved` needs it, and calls it once.
+                mpi4py. A model with `conserved` needs it.
             parameters, time_s: See `Surrogate.predict`.
 
         Raises:
@@ -172,9 +182,28 @@ class Part:
             )
         call = functools.partial(self._model, parameters=parameters, time_s=time_s)
         output = self._joined(call, state, ())
+        if self.is_coupled and all_reduce is not None:
+            return self._constrained(output, state, all_reduce)
         if self.conserved and all_reduce is not None:
             output[:, self.conserved] -= mean_change(all_reduce(self.change_sums(output, state)))
         return output
+
+    def _constrained(
+        self, output: Array, state: Array, all_reduce: Callable[[Array], Array]
+    ) -> Array:
+        model = self._model
+        own = state[..., *(slice(low, -high or None) for low, high in self.halo)]
+        sizes = functools.reduce(np.multiply.outer, self._weights)
+        kept = constrained(
+            self._whole,
+            as_tensor(output).nan_to_num() if model.masks else as_tensor(output),
+            as_tensor(without_fills(own, model.contract.fill_values, model.about)),
+            masks=model.masks,
+            with_numpy=True,
+            weights=as_tensor(sizes[None, None]),
+            all_reduce=all_reduce,
+        )
+        return np.where(np.isnan(output), np.nan, kept.numpy())
 
     def unconstrained(self, state: Array, others: Mapping[str, Array]) -> Array:
         """Like a call, for a sample's arrays, but leave the conserved integrals to the caller."""

@@ -90,7 +90,7 @@ class PhysicalModule(nn.Module):
 
     def call_model(self, tensors: Tensors) -> Results:
         """Return the normalised results."""
-        return call_methods(self._surrogate.model, self.network, tensors, self._methods)
+        return call_methods(self._function.model, self.network, tensors, self._methods)
 
     def warm_up(self, batch: Batch) -> None:
         """Make all scalings, so that a trace finds them."""

@@ -18,6 +18,7 @@ from learners.components.field_memory import RecurrentMemory, channel_count
 from learners.context import context_tensors
 from learners.inference.fill_values import as_tensor, without_fills
 from learners.inference.function import PhysicalFunction
+from learners.inference.named_call import NamedCall
 from learners.inference.parameters import Named, as_dict, device_of
 from learners.inference.part import Part, halo_of
 from learners.inference.physical import as_module
@@ -39,7 +40,7 @@ from workflow.data.abilities.model_abilities import (
     ModelAttributes,
     wants_context,
 )
-from workflow.data.abilities.transform_abilities import supports
+from workflow.data.abilities.transform_abilities import compresses, supports
 from workflow.data.contract import DataContract
 from workflow.data.types import Array
 from workflow.data.windows.rollout import library_of
@@ -133,8 +134,15 @@ class Surrogate:
         """Predict from the model's inputs (samples, ...), in the order of its `inputs`.
 
         NumPy arrays give an array, and tensors give a differentiable tensor; see `module`. Several
-        results are a tuple. One dict of arrays gives a dict. For the keywords, see `predict`.
+        results are a tuple. One dict of arrays gives a dict. So does the simulation's own dict of
+        fields, in its units and forms. For the keywords, see `predict`.
         """
+        if len(inputs) == 1 and self._names_fields(inputs[0]):
+            fields, named = inputs[0], self._named_call
+            array, leading = named.join(fields)
+            given = named.parameters(fields) | as_dict(parameters)
+            output = self(array, parameters=given or None, time_s=time_s)
+            return named.split(output, leading, fields)
         if len(inputs) == 1 and isinstance(inputs[0], Mapping | str | os.PathLike):
             return self.predict(inputs[0], parameters=parameters, time_s=time_s)
         if device_of(*inputs, *as_dict(parameters).values(), time_s):
@@ -142,6 +150,15 @@ class Surrogate:
         arrays = self.by_name(self._input_names(), inputs, parameters, time_s)
         first, *others = self.predict(arrays).values()
         return (first, *others) if others else first
+
+    def _names_fields(self, given: object) -> bool:
+        """Return whether a caller has passed fields, and none of the model's own arrays."""
+        arrays = self.about.get("arrays", {})
+        return isinstance(given, Mapping) and INPUT in arrays and arrays.keys().isdisjoint(given)
+
+    @cached_property
+    def _named_call(self) -> NamedCall:
+        return NamedCall(self.about, self.contract, self.function.parameters)
 
     def by_name(
         self, names: Sequence[str], inputs: Sequence[Any], parameters: Named, time_s: Any
@@ -170,7 +187,7 @@ class Surrogate:
 
         Raises:
             DataError: The model has `collate`, or no `predict`.
-            ConfigError: The normaliser does more than shift and scale.
+            ConfigError: The normaliser is your own, and does more than shift and scale.
         """
         return as_module(self)
 
@@ -295,7 +312,7 @@ class Surrogate:
 
     def rollout(
         self,
-        state: Array | Tensor | str | os.PathLike[str],
+        state: Array | Tensor | Mapping[str, Any] | str | os.PathLike[str],
         steps: int,
         *,
         given: Array | Tensor | None = None,
@@ -311,7 +328,8 @@ class Surrogate:
 
         Args:
             state: The initial frames, oldest first: (samples, history x channels, *grid). A path
-                stands for the last outputs in that file, with their mesh and given fields.
+                stands for the last outputs in that file, with their mesh and given fields. The
+                simulation's own dict of fields gives such a dict, with an axis of steps.
             steps: Number of model steps.
             given: The fields of `NextStep.given`: (samples, channels, *grid) if they are static, or
                 (samples, steps, channels, *grid) at the end of each step.
@@ -331,6 +349,20 @@ class Surrogate:
         Raises:
             DataError: The model cannot take its own output, or an argument does not fit it.
         """
+        if isinstance(state, Mapping):
+            named = self._named_call
+            array, leading = named.join(state)
+            start, fixed = array[:, : named.state_channels], array[:, named.state_channels :]
+            frames = self.rollout(
+                start,
+                steps,
+                given=fixed if given is None and fixed.shape[1] else given,
+                parameters=named.parameters(state) | as_dict(parameters),
+                time_s=time_s,
+                seed=seed,
+                draws=draws,
+            )
+            return named.split(frames, leading, state)
         if isinstance(state, str | os.PathLike):
             mesh, parameters = self._read(state, parameters)
             if INPUT not in mesh:
@@ -369,13 +401,15 @@ class Surrogate:
         """
         if "onnx" in self.about or not (isinstance(self.model, Supervised) and self.model.memory):
             return self, None
+        if compresses(self.normaliser):  # the memory is one of the compressed values
+            return self, None
         frames = self.model.memory + 1
         channels = channel_count(self.network)
         normaliser, moments = self.normaliser, self.moments
         means = np.zeros(channels)
         if supports(normaliser, ChangesHistory):
             normaliser, moments = normaliser.with_history(frames, moments)
-            means = moments[f"{TARGET}/mean"]
+            means, _ = normaliser.scale(TARGET, means[None], moments)
         elif normaliser is not None:
             return self, None
         surplus = (self.model.input_frames - frames) * channels

@@ -10,8 +10,9 @@ import numpy as np
 from learners.inference.part import CallableModel, Part, mean_change
 from learners.inference.rollout import input_frames
 from learners.inference.trained import TrainedModel
+from workflow.data.abilities.transform_abilities import compresses
 from workflow.data.arrays import scratch
-from workflow.data.recipes import channel_scale
+from workflow.data.recipes import by_channel, channel_scale
 from workflow.data.tiles import Cells, cells_of_tiles
 from workflow.data.types import Array
 from workflow.data.windows.steps import INPUT, TARGET
@@ -21,6 +22,8 @@ from workflow.errors import CheckpointError, DataError
 def scales_cells_alike(model: TrainedModel, name: str, shape: tuple[int, ...]) -> bool:
     """Return whether some cells of an array (samples, ...) can be normalised without the others."""
     if model.normaliser is None:
+        return True
+    if compresses(model.normaliser) and by_channel(model.normaliser, name, len(shape) - 1):
         return True
     scale = channel_scale(model.normaliser, name, shape, model.moments)
     return scale is not None and scale[0].ndim == len(shape) - 1
@@ -56,6 +59,8 @@ def _parts(model: CallableModel, shape: tuple[int, ...]) -> list[tuple[Cells, Pa
     try:
         parts = [(cells, Part(model, grid, cells)) for cells in cells_of_tiles(grid)]
         is_next_step = model.model.input_frames or input_frames(model.about)
+        if parts[0][1].is_coupled:
+            return []
         return parts if is_next_step and scales_cells_alike(model, INPUT, shape) else []
     except DataError, CheckpointError:  # it has no halo, or is a graph of the whole domain
         return []

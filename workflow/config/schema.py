@@ -112,6 +112,11 @@ class ValidationConfig(ConfigSection):
         description="Arrays of a sample that estimate its target, such as a classical closure. "
         "The model is [compared with them](scores.md#baselines-of-a-field).",
     )
+    quantities: Annotated[list[Text], BeforeValidator(_as_list)] = Field(
+        [],
+        description="Functions, as `module:name`, that give a number for a simulation. The verdict "
+        "[compares it](costly-physics.md#your-own-quantity) between the model and the solver.",
+    )
     every: Annotated[int, Field(ge=2, le=MAX_STEPS)] = Field(
         6,
         description="One in this many outputs is used for validation, and "

@@ -14,7 +14,12 @@ import numpy as np
 
 from workflow.data.abilities import ragged
 from workflow.data.abilities.context_arrays import context_of, statistics, without_context
-from workflow.data.abilities.transform_abilities import HasScale, NormalisesByChannel, supports
+from workflow.data.abilities.transform_abilities import (
+    HasScale,
+    NormalisesByChannel,
+    power_law_of,
+    supports,
+)
 from workflow.data.arrays import scans, stored
 from workflow.data.protocols import Normaliser
 from workflow.data.types import Array, Batch
@@ -64,6 +69,8 @@ def channel_scale(
         return None
     assert supports(normaliser, HasScale), "a normaliser with by_channel needs scale"
     unknown = np.broadcast_to(np.nan, shape)  # a scale that depends on the values becomes NaN
+    if power_law_of(normaliser, name, unknown, moments):
+        return None
     mean, std = map(np.asarray, normaliser.scale(name, unknown, moments))
     if not 0 < mean.ndim < len(shape):
         return None

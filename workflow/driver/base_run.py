@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from transforms.fields import autoregressive_stage
+from transforms.tables import input_frames
 from workflow.data.abilities.model_abilities import ModelAttributes
 from workflow.data.contract.cloud_columns import CloudColumns
 from workflow.data.contract.extremes import by_channel
@@ -59,6 +59,7 @@ from workflow.runtime.executor import (
 from workflow.runtime.waits import STALLED_S
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.lookup import spectrum_mirrors
+from workflow.scoring.quantities import Quantities
 from workflow.state.journal import HOLD_S, RESUME, Journal, run_file
 from workflow.state.ledger import Ledger
 from workflow.state.liveness import LIMITS, Heartbeat
@@ -117,7 +118,7 @@ class BaseRun(ABC):
             fields=predicted_fields(plan.chain, plan.model),
             model=plan.model,
             history=windows.history if (windows := chains.time_windows(plan.chain)) else 0,
-            frames=step.history if (step := autoregressive_stage(plan.chain)) else 0,
+            frames=input_frames(plan.chain),
             converts=plan.scores_on_own_scale,
             batch_size=replay.batch_size,
             cut=plan.cut,
@@ -361,6 +362,7 @@ class BaseRun(ABC):
         self.validator.rollouts.spacing = self._sample_spacing
         self.validator.rollouts.extremes = self._extremes
         self.validator.rollouts.channels = self._channels
+        self.validator.rollouts.quantities = self._quantities
         self.validator.spans.has_ended = lambda: self.ingest.over() and not self.ingest.ready
         baselines.replay = ReplaySearch(executor, self.dispatcher, lambda: self.feed.shards)
         baselines.mirrors = spectrum_mirrors(build_augmentation(self.config, self.plan.chain))
@@ -399,6 +401,9 @@ class BaseRun(ABC):
         in_flight = self.ingest.in_flight
         known = in_flight.ordered.windows.extremes if in_flight.ordered else {}
         return by_channel(known, in_flight.contract(), TARGET)
+
+    def _quantities(self) -> Quantities:
+        return Quantities(self.config.validation.quantities, self.ingest.in_flight.contract())
 
     def _channels(self, array: str = TARGET) -> list[str]:
         described = self.ingest.in_flight.contract().arrays.get(array)

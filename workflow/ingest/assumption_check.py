@@ -23,6 +23,7 @@ from workflow.data.windows import Instant, TimeWindows
 from workflow.data.windows.period import own_iteration
 from workflow.errors import ConfigError
 from workflow.ingest.assumptions import Assumptions, Discontinuity, Evidence
+from workflow.ingest.cell_check import CellCheck, CellEvidence
 from workflow.scoring.domain import Drift, axis_name, roundings_in
 
 PERIODIC = "learners.model.network.periodic"
@@ -85,6 +86,14 @@ class Track(NamedTuple):
     uncopied: Counter[int]
 
 
+class _Series(NamedTuple):
+    """Consecutive outputs of a box: what the first one has shown, and where the latest is."""
+
+    first: CellEvidence
+    stream: str
+    at: Instant
+
+
 Tracks = Mapping[tuple[int, int], Track]  # by member and box
 
 
@@ -111,6 +120,8 @@ class AssumptionCheck:
         self._inside = Counter[int]()  # and those with one elsewhere, such as a shock
         self._since_gap = 2 * LONGEST_GAP  # outputs
         self._attempts: list[bool] = []
+        self._cells = CellCheck(assumptions.cells)
+        self._series: dict[tuple[int, int], _Series] = {}  # by member and box
         self._where = ""
 
     def examines(self, box: Box, ordinal: int, member: Member | None) -> bool:
@@ -135,6 +146,8 @@ class AssumptionCheck:
             self._where = f"at iteration {member.iteration} of member {member.index}"
             running = {member.index, *(member.running or ())}
             tracks = {key: track for key, track in tracks.items() if key[0] in running}
+            self._series = {key: own for key, own in self._series.items() if key[0] in running}
+        self._check_cells(output)
         self._check_static()
         for box, evidence in self._usable_evidence(output).items():
             key = member.index if member else -1, box
@@ -149,6 +162,7 @@ class AssumptionCheck:
     def forget_simulation(self) -> None:
         """Compare no later output with an earlier one."""
         self.tracks = {key: track._replace(stream="") for key, track in self.tracks.items()}
+        self._series.clear()
 
     def load_state(self, state: Mapping[str, Array]) -> None:
         """Restore the result of `state_of`."""
@@ -158,6 +172,19 @@ class AssumptionCheck:
                 drifts = {channel: Drift(*values) for channel, values in listed}
                 tracks[member, box] = Track(stream, Instant(*at), roundings, drifts, {}, Counter())
         self.tracks = tracks
+
+    def _check_cells(self, output: Output) -> None:
+        for evidence in output.evidence:
+            box, found = evidence.box.index, evidence.cells
+            if found is None or box in output.rejected or not output.accepted:
+                continue
+            key = output.member.index if output.member else -1, box
+            series, first = self._series.get(key), None
+            if series and (output.member or series.stream == output.stream):
+                follows = self._windows.step.matches(output.at.since(series.at))
+                first = series.first if follows and series.first.cells == found.cells else None
+            self._cells.check(found, first, self._where)
+            self._series[key] = _Series(first or found, output.stream, output.at)
 
     def _usable_evidence(self, output: Output) -> Mapping[int, Evidence]:
         """Return that of each box, or that of their domain."""

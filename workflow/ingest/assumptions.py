@@ -7,6 +7,7 @@ some lines, which the driver joins. `workflow.ingest.assumption_check` judges th
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -19,9 +20,10 @@ from transforms.invalid_cells import inspect_fields
 from workflow.data.abilities.patches import is_part
 from workflow.data.protocols import Transform
 from workflow.data.types import Array, Box, Frame, Sample
-from workflow.data.windows.steps import TARGET
+from workflow.data.windows.steps import INPUT, TARGET
 from workflow.data.windows.tracks import NOW
 from workflow.errors import DataError
+from workflow.ingest.cell_check import CellAssumptions, CellEvidence
 from workflow.scoring.domain import (
     MIN_CELLS,
     MOST_REPEATED,
@@ -74,6 +76,7 @@ class Evidence(NamedTuple):
         discontinuities: The most dominant one, or None, along each axis that was examined.
         uncopied: The axes whose repeated cells are no copies.
         pieces: By axis. A part of the domain has these in place of the last two.
+        cells: What it shows of the bounds and the sums.
     """
 
     box: Box
@@ -82,6 +85,7 @@ class Evidence(NamedTuple):
     discontinuities: Mapping[int, Discontinuity | None]
     uncopied: Sequence[int]
     pieces: Mapping[int, LinePieces]
+    cells: CellEvidence | None = None
 
 
 class _Place(NamedTuple):
@@ -99,6 +103,7 @@ class Assumptions:
         of_domain: Whether they are about the whole domain, and not about each box.
         records: The predicted ones, if the chain has a `NextStep`.
         resampling: The stages after it that change the grid.
+        is_table: Whether a sample has both ends of its step.
     """
 
     periodic: bool | Sequence[bool] = False
@@ -109,11 +114,13 @@ class Assumptions:
     of_domain: bool = False
     records: Sequence[str] = ()
     resampling: Sequence[Transform] = ()
+    cells: CellAssumptions = dataclasses.field(default_factory=CellAssumptions)
+    is_table: bool = False
 
     @property
     def needs_values(self) -> bool:
         """Whether any of them is checked on the values of the predicted fields."""
-        return bool(np.any(self.periodic) or self.conserved or any(self.repeated))
+        return bool(np.any(self.periodic) or self.conserved or any(self.repeated) or self.cells)
 
     def joins(self, box: Box) -> bool:
         """Return whether a box is judged only together with the other parts of its domain."""
@@ -130,7 +137,11 @@ class Assumptions:
         field = self._predicted(made) if self.needs_values else None
         if field is None or not self._fits(field):
             return None
-        box, axes = made.box, field.ndim - 1
+        start = made.arrays[INPUT][: len(field)] if self.is_table else None
+        return self._of_grid(made.box, field)._replace(cells=self.cells.evidence(field, start))
+
+    def _of_grid(self, box: Box, field: Array) -> Evidence:
+        axes = field.ndim - 1
         wrapped = self.wrapped_axes(axes)
         if not self.joins(box):
             sums = self._sums(field, _Place(field.shape[1:], [slice(None)] * axes))

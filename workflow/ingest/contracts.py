@@ -75,7 +75,7 @@ class FrameDescriber:
         return self._latest[1]
 
     def _describe(self, frame: Frame) -> DataContract:
-        components, dimensions = {}, {}
+        components, factors, dimensions = {}, {}, {}
         grid = frame.box.domain.dimensions() if frame.box.domain else ()
         for path, array in frame.arrays.items():
             record = path if path in self._converted else path.rpartition("/")[0]
@@ -92,9 +92,11 @@ class FrameDescriber:
                     modes = math.prod(array.shape[: -len(frame.box.extent)])
                     channels = modes * (1 + np.iscomplexobj(array))
             components[path] = Quantity(unit.label or unit_text(unit.dimension), scale, channels)
+            factors[path] = unit.si
         omega = np.ravel(frame.arrays.get(FREQUENCIES, ())).astype(np.float64)
         return DataContract(
             components=components,
+            factors=factors,
             dimensions=dimensions,
             date=frame.date,
             directions=_directions_of(frame),

@@ -12,6 +12,7 @@ ADDED = {  # to version 1
     "region": [],
     "fixed_spacing": False,
     "date": "",
+    "factors": {},
 }
 UNKNOWN: dict[str, Any] = {  # the values of version 1 that a release without contracts may lack
     "arrays": {},

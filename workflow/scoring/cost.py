@@ -224,7 +224,7 @@ def whole_grid(box: Box, grid: Sequence[int], *, is_patch: bool = False) -> tupl
 
 def describe_grid(grid: Sequence[int]) -> str:
     """Return a text such as "64x128 cells"."""
-    return f"{'x'.join(map(str, grid))} cells"
+    return "1 cell" if math.prod(grid) == 1 else f"{'x'.join(map(str, grid))} cells"
 
 
 def describe_hosts(hosts: Iterable[str], processes: str = "") -> str:

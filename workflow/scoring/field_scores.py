@@ -10,6 +10,7 @@ import numpy as np
 
 from workflow.data.arrays import scratch
 from workflow.data.types import Array
+from workflow.scoring.channel_errors import ChannelScales
 from workflow.scoring.scores import crps
 
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
@@ -79,6 +80,17 @@ class TrueField:
     def raise_spread_to(self, floor: Array) -> None:
         """Divide by at least this, and by more than rounding can cause. Uniform stays undefined."""
         self._spread = np.maximum(self.own_spread, np.fmax(floor, ROUNDINGS * self._rounding))
+
+    def leave_out_quiet(self, least: Array) -> None:
+        """Give no score to the channels whose spread is below these, unless that is all of them."""
+        spreads = self.own_spread.reshape(self._channels, -1)
+        is_quiet = ~(np.fmax.reduce(spreads, axis=1) > least)
+        if not is_quiet.all():
+            self._spread = np.where(is_quiet.repeat(spreads.shape[1]), np.nan, self._spread)
+
+    def take_scales(self, scales: ChannelScales) -> None:
+        """Score states without a grid by the mean and the spread of the training data."""
+        self._centre, self._spread = scales.mean[:, None], scales.spread
 
     def within(self, block: Any) -> TrueField | None:
         """Return the scorer of the cells `(..., *slices)`, or None if it has no valid cell.
@@ -160,9 +172,15 @@ class SpreadFloors:
     """Keeps frames that have lost their structure from deciding a mean score.
 
     A frame's spread counts as at least `FLOOR` of the largest that its trajectory has had so far.
+    Nor may a quiet channel swamp the others. It is left out like a uniform one while it has less
+    than `FLOOR` of its spread in the training data, which `scales` describe, unless all have.
+
+    States without a grid, such as the rows of a table, have the spread of the training data.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, scales: ChannelScales | None = None, *, is_table: bool = False) -> None:
+        self._is_table = is_table
+        self._scales = scales
         self._largest: dict[Hashable, Array] = {}
 
     def true_field(
@@ -179,6 +197,10 @@ class SpreadFloors:
         A patch counts as having at least the `whole_spread` of each channel on its whole grid.
         """
         field = TrueField(truth, cells)
+        scales = self._scales if self._scales and len(self._scales.mean) == len(truth) else None
+        if scales and start is not None and (self._is_table or truth.size == len(truth)):
+            field.take_scales(scales)
+            return field
         largest = self._largest.get(trajectory)
         if largest is None or largest.shape != field.own_spread.shape:
             largest = field.own_spread if start is None else TrueField(start, cells).own_spread
@@ -187,6 +209,8 @@ class SpreadFloors:
         if len(whole_spread) == len(floor):  # levels keep their own scales
             floor = np.fmax(floor, whole_spread)
         field.raise_spread_to(floor)
+        if scales:
+            field.leave_out_quiet(FLOOR * scales.spread)
         return field
 
 

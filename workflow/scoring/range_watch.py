@@ -1,20 +1,47 @@
-"""Whether rollouts stay in the range of the data, and keep its sign."""
+"""Whether rollouts stay in the range of the data, and keep its bounds."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Hashable
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
 from workflow.data.arrays import scratch
 from workflow.data.types import Array
+from workflow.scoring.channel_errors import channel_name, some_cells
 
 OUTWARD = np.array([[-1.0], [1.0]])  # the direction in which the lowest and highest values leave
 PARTS = 4  # of a trajectory; the last three show its trend
 TREND_MARGIN = 2.0
 WIDEST = 1000.0  # a range that has grown this much says nothing
 NEGATIVE = 1e-3  # of the largest value
+OVERSHOOT = 1e-2  # of the range, from which another bound counts as crossed
+PLATEAU_SHARE, PLATEAU_CELLS = 0.02, 3  # of a field that has one extreme value, at least
+EXAMINED_CELLS = 2**12  # of a field, for that
+
+
+class Crossing(NamedTuple):
+    """A bound of the data that a rollout passes.
+
+    Attributes:
+        step: The first step at which it does.
+        channel: The one that has the bound.
+        bound: Its value.
+        reached: The furthest value beyond it.
+        peak: The channel's highest value in the data.
+    """
+
+    step: int
+    channel: int
+    bound: float
+    reached: float
+    peak: float
+
+    @property
+    def is_negative(self) -> bool:
+        return self.reached < self.bound == 0
 
 
 class RangeWatch:
@@ -26,18 +53,26 @@ class RangeWatch:
 
     Args:
         known: The lowest and highest values of further data, (2, channels).
+        least_widths: Those that count for channels which are almost constant.
     """
 
-    def __init__(self, known: Array | None = None) -> None:
+    def __init__(self, known: Array | None = None, least_widths: Array | None = None) -> None:
+        self._least_widths = least_widths
         self._data = known
         self._by_position = defaultdict[Hashable, dict[int, Array]](dict)  # of each trajectory
         self._predicted: dict[int, Array] = {}  # by step, over all rollouts
         self._rates: Array | None = None
+        self._plateaus: Array | None = None  # the outermost extremes that many cells have had
 
     def add_data(self, field: Array, trajectory: Hashable = None, position: int = 0) -> None:
         """Take a true field (channels, *grid). A `trajectory` lets it count towards the trend."""
         extremes = _extremes(field)
         self._data = _spanning(extremes, self._data)
+        cells = some_cells(field, EXAMINED_CELLS)
+        counts = (cells == extremes[..., None]).sum(axis=2)
+        is_plateau = counts >= max(PLATEAU_CELLS, PLATEAU_SHARE * cells.shape[1])
+        is_plateau &= extremes[0] < extremes[1]  # a uniform start shows nothing
+        self._plateaus = _spanning(np.where(is_plateau, extremes, np.nan), self._plateaus)
         if trajectory is not None:
             self._by_position[trajectory][position] = extremes
             self._rates = None
@@ -64,6 +99,8 @@ class RangeWatch:
         assert self._data is not None
         low, high = self._data
         width = np.where(high > low, high - low, np.inf)
+        if self._least_widths is not None and self._least_widths.shape == width.shape:
+            width = np.maximum(width, self._least_widths)
         excess = OUTWARD * (self._predicted[step] - self._data)
         is_beyond = excess > width * self._margins(step)
         return bool(is_beyond.any() or np.isinf(self._predicted[step]).any())
@@ -71,20 +108,30 @@ class RangeWatch:
     def first_outside(self) -> int | None:
         return next(filter(self.is_outside, sorted(self._predicted)), None)
 
-    def first_negative(self, steps: int) -> tuple[int, int, float] | None:
-        """Find a channel that is negative within some steps, although the data never tends to be.
+    def crossings(self, steps: int) -> list[Crossing]:
+        """Find the bounds that are passed within some steps, the earliest first.
 
-        Returns:
-            The first such step, the channel, and its lowest value over the data's highest.
+        Zero is a bound of a channel that never tends to be negative. So is an extreme of the data
+        that many cells of a field have exactly.
         """
         assert self._data is not None
         low, high = self._data
-        is_positive = (low >= 0) & (high > 0) & (self._trend()[0] == 0)
-        lowest = np.array([self._predicted[step][0] for step in range(1, steps + 1)])
-        shares = np.where(is_positive, lowest.reshape(steps, len(high)) / high, 0)
-        for step, channel in np.argwhere(shares < -NEGATIVE)[:1].tolist():
-            return step + 1, channel, float(shares[:, channel].min())
-        return None
+        is_settled = self._trend() == 0
+        bounds = np.where(is_settled & (self._plateaus == self._data), self._data, np.nan)
+        allowed = np.tile(OVERSHOOT * (high - low), (2, 1))
+        is_positive = (low >= 0) & (high > 0) & is_settled[0]
+        predicted = np.array([self._predicted[step] for step in range(1, steps + 1)])
+        predicted = predicted.reshape(steps, *bounds.shape)
+        is_negative = is_positive & (predicted[:, 0] < -NEGATIVE * high).any(axis=0)
+        bounds[0, is_negative], allowed[0, is_negative] = 0.0, NEGATIVE * high[is_negative]
+        excess = OUTWARD * (predicted - bounds)
+        found = []
+        for side, channel in np.argwhere((excess > allowed).any(axis=0)).tolist():
+            own = excess[:, side, channel]
+            step = 1 + int(np.argmax(own > allowed[side, channel]))
+            reached = predicted[np.nanargmax(own), side, channel]
+            found.append(Crossing(step, channel, bounds[side, channel], reached, high[channel]))
+        return sorted(found)
 
     def _margins(self, step: int) -> Array:
         rates = self._trend()
@@ -99,6 +146,26 @@ class RangeWatch:
             fitting = [one for one in rates if one.shape == self._data.shape]
             self._rates = np.fmax.reduce([np.zeros(self._data.shape), *fitting])
         return self._rates
+
+
+def describe_crossings(crossings: Sequence[Crossing], channels: Sequence[str]) -> list[str]:
+    """Return sentences that name each of them."""
+    sentences = []
+    if negative := [one for one in crossings if one.is_negative]:
+        first, *others = (channel_name(channels, one.channel) for one in negative)
+        step, _, _, reached, peak = negative[0]
+        sentences.append(
+            f"From step {step} on, {first} becomes NEGATIVE, down to {100 * reached / peak:.2g} % "
+            "of its peak. In the data it never is."
+            + f" The same holds for {', '.join(others)}."
+            * bool(others)
+        )
+    for step, channel, bound, reached, _ in (one for one in crossings if not one.is_negative):
+        sentences.append(
+            f"From step {step} on, {channel_name(channels, channel)} CROSSES {bound:.4g}, and "
+            f"reaches {reached:.4g}. The data stops at that value."
+        )
+    return sentences
 
 
 def _final_rates(by_position: dict[int, Array]) -> Array:

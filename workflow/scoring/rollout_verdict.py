@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import accumulate, takewhile
 from typing import Any, NamedTuple
 
+from workflow.scoring.channel_errors import describe_errors
 from workflow.scoring.doubts import Doubt
 from workflow.scoring.error_spread import ErrorSpread
+from workflow.scoring.quantities import Comparison
 from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE, counted
 
 VERSION = 4
@@ -68,8 +70,10 @@ class RolloutVerdict:
         notes: Sentences on what limits these results.
         doubt: Why the rollouts show no win. `beats` and `recovers` are then None.
         unseen_steps: If `beats` rests on other, shorter rollouts, their `compared_steps`.
+        channels: The error of each in its own scale, the worst first; see `ChannelErrors`.
+        quantities: The user's, by name.
         version: In version 1, the only baseline was persistence, and any loss counted. Version 2
-            had no `spread`, and version 3 neither `doubt` nor `unseen_steps`.
+            had no `spread`, and version 3 none of the fields from `doubt` on.
     """
 
     accurate_steps: int = 0
@@ -86,6 +90,8 @@ class RolloutVerdict:
     notes: tuple[str, ...] = ()
     doubt: Doubt = Doubt.NONE
     unseen_steps: int = 0
+    channels: Mapping[str, float] = field(default_factory=dict)
+    quantities: Mapping[str, Comparison] = field(default_factory=dict)
     version: int = VERSION
 
     @classmethod
@@ -144,7 +150,9 @@ class RolloutVerdict:
         """State the verdict."""
         of_errors = [self._of_accuracy(), self._of_baselines(), self._of_recovery()]
         of_spread = self.spread.sentence() if self.spread else ""
-        return [*filter(None, [*of_errors, of_spread, self._of_range()]), *self.notes]
+        of_parts = [describe_errors(self.channels), of_spread]
+        of_parts += [one.sentence(name) for name, one in self.quantities.items()]
+        return [*filter(None, [*of_errors, *of_parts, self._of_range()]), *self.notes]
 
     def failures(self) -> list[str]:
         """Return those of the sentences that state a loss or a divergence."""
@@ -208,6 +216,9 @@ class RolloutVerdict:
             if stored[name] and self.version == 1:
                 del stored[name]["mean"]
         stored["spread"] = self.spread.to_stored() if self.spread else None
+        stored["quantities"] = {name: one._asdict() for name, one in self.quantities.items()}
+        if self.version < 4:
+            del stored["channels"], stored["quantities"]
         if self.version < 4 and not self.doubt:
             del stored["doubt"], stored["unseen_steps"]
         if self.version < 3:
@@ -238,6 +249,11 @@ class RolloutVerdict:
                 notes=tuple(map(str, stored["notes"])),
                 doubt=Doubt.from_stored(stored.get("doubt")),
                 unseen_steps=int(stored.get("unseen_steps", 0)),
+                channels=_stored_channels(stored.get("channels", {})),
+                quantities={
+                    str(name): Comparison.from_stored(one)
+                    for name, one in stored.get("quantities", {}).items()
+                },
                 version=int(stored["version"]),
             )
         except AttributeError, LookupError, TypeError, ValueError, OverflowError:
@@ -287,6 +303,11 @@ def _counted_losses(
         return lasting, ()
     steps = counted(len(passing), "step")
     return lasting, (f"It trails at {steps}, first at step {passing[0].steps} ({passing[0]}).",)
+
+
+def _stored_channels(stored: Mapping[str, Any]) -> dict[str, float]:
+    errors = {name: math.inf if error is None else float(error) for name, error in stored.items()}
+    return dict(sorted(errors.items(), key=lambda item: -item[1]))
 
 
 def _stored_errors(stored: Mapping[str, Any] | None) -> HorizonErrors | None:

@@ -13,6 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
@@ -22,9 +23,11 @@ from workflow.data.types import Array
 from workflow.data.windows.rollout import Rollout, latest_frame, masked_like
 from workflow.data.windows.steps import INPUT, POSITIONS
 from workflow.data.windows.trajectories import FURTHEST, PlacedStep, SampleRollout
+from workflow.scoring.channel_errors import ChannelErrors, ChannelScales
 from workflow.scoring.error_spread import LongestRollouts, errors_by_region
-from workflow.scoring.field_scores import EQUAL_CELLS, Cells, SpreadFloors, TrueField
-from workflow.scoring.range_watch import WIDEST, RangeWatch
+from workflow.scoring.field_scores import EQUAL_CELLS, FLOOR, Cells, SpreadFloors, TrueField
+from workflow.scoring.quantities import Quantities, QuantityWatch
+from workflow.scoring.range_watch import WIDEST, RangeWatch, describe_crossings
 from workflow.scoring.rollout_verdict import ACCURATE, HorizonErrors, RolloutVerdict
 from workflow.scoring.stored_states import State, StoredStates
 from workflow.scoring.symptoms import Symptom, is_rougher, symptoms_of
@@ -85,6 +88,9 @@ class RolloutEvaluator:
         apart: Whether the trajectories are too short and too random to show a trend.
         model_inputs: The arrays that the model reads; by default all.
         is_large: Whether to give the spread of the errors, however few cells there are.
+        is_table: Whether the step is only one part of the simulation's, and so is not repeated.
+        scales: Those of the training data.
+        quantities: The user's.
         on_progress: Gets a line at each step beyond the data.
 
     Attributes:
@@ -103,9 +109,15 @@ class RolloutEvaluator:
         apart: bool = False,
         model_inputs: Collection[str] = (),
         is_large: bool = False,
+        is_table: bool = False,
+        scales: ChannelScales | None = None,
+        quantities: Quantities | None = None,
         on_progress: Callable[[str], None] = lambda line: None,
     ) -> None:
         self._is_large = is_large
+        self._is_table = is_table
+        self._channel_errors = ChannelErrors(scales)
+        self._quantities = QuantityWatch(quantities)
         self._is_mesh = False
         self._longest = LongestRollouts()
         self._on_progress = on_progress
@@ -116,8 +128,8 @@ class RolloutEvaluator:
         self._unforced = unforced
         self._restarts = set(restarts)
         self._apart = apart
-        self._watch = RangeWatch(extremes)
-        self._floors = SpreadFloors()
+        self._watch = RangeWatch(extremes, FLOOR * scales.spread if scales else None)
+        self._floors = SpreadFloors(scales, is_table=is_table)
         self._running: dict[Hashable, list[SampleRollout]] = {}
         self._forcing = _Forcing(unforced=unforced)
         self._states = StoredStates()
@@ -132,7 +144,7 @@ class RolloutEvaluator:
     def observe(self, inputs: Arrays, truth: Array, trajectory: Hashable, position: int) -> None:
         """Take a step of the data for its range and as a possible start, without predicting."""
         key = None if self._apart else trajectory
-        self._is_mesh = POSITIONS in inputs
+        self._is_mesh = POSITIONS in inputs or self._is_table
         start = latest_frame(inputs[INPUT][None], self._history, len(truth))[0]
         self._watch.add_data(start, key, position - 1)
         self._watch.add_data(truth, key, position)
@@ -204,7 +216,7 @@ class RolloutEvaluator:
         The `work` for that limits the rollouts, and then their steps. Without it or `steps`, only
         a large grid is limited.
         """
-        for one in [*self._last_scored]:
+        for one in [*self._last_scored, *chain.from_iterable(self._running.values())]:
             self._examine(one)
         errors = [
             HorizonErrors(count, *_defined_means(np.hstack(each)))
@@ -212,7 +224,7 @@ class RolloutEvaluator:
         ]
         symptoms = {name for name, count in self._symptoms.items() if 2 * count > self._examined}
         tried = self._started
-        if self._forcing.is_steady:
+        if self._forcing.is_steady and not self._is_table:
             length = steps or min(FURTHEST, max(SHORTEST, BEYOND * max(self._errors)))
             followed = self._watch.steps
             states = self._states.alike()
@@ -228,13 +240,15 @@ class RolloutEvaluator:
             reached = self._go_beyond_data(states, length, symptoms)
             is_decisive = reached >= followed or self._watch.first_outside() == reached
             tried = len(states) if is_decisive else tried
-        else:
+        elif not self._is_table:
             self._notes.append(OF_FORCING)
         verdict = RolloutVerdict.of_errors(errors)
         outside = self._watch.first_outside()
         in_range = self._watch.steps if outside is None else outside - 1
-        negative = self._watch.first_negative(in_range)
-        notes = [*_describe_sign(negative, channels), *verdict.notes, *self._notes]
+        crossings = self._watch.crossings(in_range)
+        quantities = self._quantities.comparisons()
+        notes = [*describe_crossings(crossings, channels), *verdict.notes, *self._notes]
+        notes += self._quantities.notes
         if outside is None and self._watch.widening(in_range) > 2:
             notes.append(OF_TREND)
         verdict = replace(
@@ -243,7 +257,9 @@ class RolloutEvaluator:
             tried=tried,
             steps_in_range=in_range,
             leaves_range=outside is not None,
-            wrong_sign=negative is not None,
+            wrong_sign=any(one.is_negative for one in crossings),
+            channels=self._channel_errors.by_name(channels),
+            quantities=quantities,
             spread=self._longest.spread(),
             notes=tuple(dict.fromkeys(notes)),
         )
@@ -279,12 +295,15 @@ class RolloutEvaluator:
         model = np.mean([field.vrmse(draw) for draw in one.prediction], axis=0)
         errors = np.stack([model, field.vrmse(start), field.vrmse(field.spatial_mean())])
         self._errors[steps].append(errors)
+        self._channel_errors.add(one.prediction[0], truth)
+        self._quantities.add(one, steps, start, one.prediction[0], truth)
         scored = Scored(steps, one.prediction, start, truth, field, _defined_means(errors)[0])
         if math.isfinite(scored.error):
             self._last_scored[one] = scored
         return scored
 
     def _examine(self, ended: SampleRollout) -> None:
+        self._quantities.end(ended)
         last = self._last_scored.pop(ended, None)
         if last is None:
             return
@@ -370,17 +389,6 @@ def _advanced(inputs: Array, frame: Array, history: int) -> Array:
     """Return the input that follows a true frame, if the given channels stay the same."""
     end = history * len(frame)
     return scratch.concatenate([inputs[len(frame) : end], frame, inputs[end:]])
-
-
-def _describe_sign(negative: tuple[int, int, float] | None, channels: Sequence[str]) -> list[str]:
-    if negative is None:
-        return []
-    step, channel, share = negative
-    name = channels[channel] if channel < len(channels) else f"channel {channel}"
-    return [
-        f"From step {step} on, {name} becomes NEGATIVE, down to {100 * share:.2g} % of its peak. "
-        "In the data it never is."
-    ]
 
 
 def _defined_means(errors: Array) -> list[float]:

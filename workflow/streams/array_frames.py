@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 
@@ -27,6 +27,7 @@ from workflow.data.types import (
     Series,
     Unit,
 )
+from workflow.data.windows.steps import AFTER, BEFORE
 from workflow.errors import ConfigError, DataError
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.schema import AXES, DIMENSIONS, MESHES, OFF_GRID, stored_type
@@ -51,7 +52,8 @@ class FrameBuilder:
     """Checks and describes the arrays of each step. The arguments are those of `billow.Writer`.
 
     The grid is that of the largest field at first, and stays with the fields that are on it. The
-    others stay beside it; see `workflow.data.contract.off_grid`.
+    others stay beside it; see `workflow.data.contract.off_grid`. Without any `spacing`, there
+    is no grid: each number of the state becomes a channel of a single cell.
     """
 
     def __init__(
@@ -63,7 +65,8 @@ class FrameBuilder:
         units: Mapping[str, Unit | str | float] | None = None,
         software: str = "billow.Writer",
     ) -> None:
-        self._spacing = _numbers("spacing", spacing, above=0.0)
+        self.has_grid = not (isinstance(spacing, Sequence) and len(spacing) == 0)
+        self._spacing = _numbers("spacing", spacing if self.has_grid else [1.0], above=0.0)
         self._origin = _numbers("origin", origin)
         self._dt = float(_numbers("dt", [dt], above=0.0)[0])
         self._units = {name: record_unit(name, unit) for name, unit in (units or {}).items()}
@@ -85,7 +88,10 @@ class FrameBuilder:
         """Return a step's metadata and frame, or raise DataError. `after` is the previous step."""
         time_s = self.time_of(step, time, after=after)
         axes = len(self._spacing) if self._spacing.ndim else None
-        meshes = _meshes(fields, axes)
+        if is_table(fields):
+            fields, particles = dict(fields), dict(particles or {})
+            particles |= {name: _table(name, fields.pop(name)) for name in (BEFORE, AFTER)}
+        meshes = _meshes(fields, axes) if self.has_grid else _single_cell(fields)
         names = {name.partition("/")[0] for name in meshes}
         grid = _grid(meshes, axes, among=names & self._on_grid or names - self._off_grid)
         records = _particles(particles)
@@ -213,10 +219,15 @@ def flatten(given: Any, what: str, prefix: str = "") -> dict[str, Array]:
 
 
 def _components(parts: Any, prefix: str = "") -> dict[str, Any]:
-    """Name components x, y, z, or by numbers that sort in order if there are more."""
-    count = len(parts)
-    names = AXES if count <= len(AXES) else [str(i).zfill(len(str(count))) for i in range(count)]
-    return {prefix + name: part for name, part in zip(names, parts, strict=False)}
+    names = component_names(len(parts))
+    return {prefix + name: part for name, part in zip(names, parts, strict=True)}
+
+
+def component_names(count: int) -> Sequence[str]:
+    """Return x, y, z, or numbers that sort in order if there are more."""
+    if count <= len(AXES):
+        return AXES[:count]
+    return [str(i).zfill(len(str(count))) for i in range(count)]
 
 
 def _meshes(fields: Any, axes: int | None) -> dict[str, Array]:
@@ -245,6 +256,40 @@ def _meshes(fields: Any, axes: int | None) -> dict[str, Array]:
                 f"{array.shape}. Give each a name of its own."
             )
     return meshes
+
+
+def _single_cell(fields: Any) -> dict[str, Array]:
+    cell = {}
+    for name, array in flatten({} if fields is None else fields, "fields").items():
+        if array.ndim + name.count("/") > 1 or not array.size:
+            raise DataError(
+                f"A state without a grid has only numbers and vectors, but '{name}' has shape "
+                f"{array.shape}."
+            )
+        cell |= _components(array[:, None], f"{name}/") if array.ndim else {name: array[None]}
+    return cell
+
+
+def is_table(fields: Any) -> TypeGuard[Mapping[str, Any]]:
+    """Return whether some fields are the states before and after a local step."""
+    if not isinstance(fields, Mapping):
+        return False
+    return all(isinstance(fields.get(half), Mapping) for half in (BEFORE, AFTER))
+
+
+def _table(half: str, columns: Mapping[str, Any]) -> dict[str, Array]:
+    """Give each column of an array (rows, columns) a name."""
+    table = {}
+    for name, array in flatten(columns, half).items():
+        if array.ndim + name.count("/") > 2:
+            raise DataError(
+                f"'{half}' has numbers, and arrays (rows,) or (rows, columns), but '{name}' has "
+                f"shape {array.shape}."
+            )
+        table |= _components(array.T, f"{name}/") if array.ndim == 2 else {name: array}
+    if len(lengths := sorted({len(array) for array in table.values() if array.ndim})) > 1:
+        raise DataError(f"The columns of '{half}' must have one length, got {lengths} rows.")
+    return table
 
 
 def _unstacked(

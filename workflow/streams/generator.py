@@ -21,6 +21,7 @@ from workflow.streams.openpmd.layout import GENERATOR
 from workflow.streams.openpmd.schema import off_grid_shape, record_of
 
 WHERE = "source.producer"
+HAS_GRID = "has_grid"  # a key of the producer that is no argument of its function
 GEOMETRY = ("spacing", "origin", "units")  # keys of an output that hold for the whole simulation
 
 
@@ -34,7 +35,8 @@ def is_generator(spec: Mapping[str, Any] | None) -> bool:
 def build_producer(spec: Mapping[str, Any]) -> Producer:
     """Return the producer that `source.producer` names, or raise ConfigError."""
     if is_generator(spec):
-        return GeneratorProducer(plugins.Call.of(spec, WHERE))
+        call = plugins.Call.of({key: v for key, v in spec.items() if key != HAS_GRID}, WHERE)
+        return GeneratorProducer(call, has_grid=bool(spec.get(HAS_GRID, True)))
     producer: Producer = plugins.build(spec, WHERE)
     plugins.check_protocol(producer, Producer, WHERE)
     return producer
@@ -50,7 +52,8 @@ class GeneratorProducer:
             it active for several outputs.
     """
 
-    def __init__(self, function: plugins.Call) -> None:
+    def __init__(self, function: plugins.Call, *, has_grid: bool = True) -> None:
+        self._has_grid = has_grid
         self._function = function
         self._series: Series | None = None
         self._builder = FrameBuilder()
@@ -135,7 +138,9 @@ class GeneratorProducer:
         given = {key: output.pop(key) for key in (*GEOMETRY, "dt") if key in output}
         if after is None:
             geometry |= given
-            self._builder = FrameBuilder(**geometry, software=GENERATOR)
+            has_grid = self._has_grid and not all(map(_is_number, output.values()))
+            settings = geometry if has_grid else geometry | {"spacing": ()}
+            self._builder = FrameBuilder(**settings, software=GENERATOR)
         for key, value in given.items():
             same = key in geometry and np.array_equal(value, geometry[key])
             if not same and (key != "dt" or "time" not in output):
@@ -143,7 +148,8 @@ class GeneratorProducer:
                 raise DataError(f"'{key}' differs from that of the first output. {advice}")
         step = output.pop("step", 0 if after is None else after + 1)
         time, particles = output.pop("time", None), output.pop("particles", None)
-        numbers = {name: output.pop(name) for name in [*output] if _is_number(output[name])}
+        names = [name for name in output if self._builder.has_grid and _is_number(output[name])]
+        numbers = {name: output.pop(name) for name in names}
         return self._builder.build(
             step,
             output,

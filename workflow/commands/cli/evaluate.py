@@ -57,6 +57,14 @@ def add_options(command: argparse.ArgumentParser) -> None:
         "from the same start and at the same times, on a coarser grid",
     )
     command.add_argument(
+        "--quantity",
+        action="append",
+        default=[],
+        metavar="MODULE:FUNCTION",
+        help="a function that gives a number for a simulation, to compare between the model and "
+        "the solver",
+    )
+    command.add_argument(
         "--trained-on",
         type=Path,
         nargs="+",
@@ -90,6 +98,7 @@ def run(options: argparse.Namespace) -> int:
         plain=options.plain,
         rollout=options.rollout,
         coarse=options.coarse,
+        quantities=options.quantity,
         trust=options.trust or (),
         allow_changed_code=options.allow_changed_code,
     )

@@ -149,6 +149,7 @@ def evaluate(
     *,
     rollout: int | None = None,
     coarse: DataLike = (),
+    quantity: str | Sequence[str] = (),
     trained_on: DataLike = (),
     out: PathLike | None = None,
     draws: int = 20,
@@ -176,6 +177,7 @@ def evaluate(
         plain=False,
         rollout=rollout,
         coarse=_listed(coarse),
+        quantities=[quantity] if isinstance(quantity, str) else quantity,
         trust=plugins.package_names(trust),
         allow_changed_code=allow_changed_code,
     )

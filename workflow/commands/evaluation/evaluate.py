@@ -19,6 +19,7 @@ from workflow.commands.evaluation.evaluate_fields import evaluate_fields, predic
 from workflow.commands.evaluation.spectrum_axes import spectrum_axes
 from workflow.commands.evaluation.trained import TrainedRun, find_trained_run, load_export
 from workflow.commands.evaluation.validation_loss import validation_losses
+from workflow.data import plugins
 from workflow.data.abilities import ragged
 from workflow.data.abilities.model_abilities import ModelAttributes
 from workflow.data.types import Dropped, Frame, Sample
@@ -100,6 +101,7 @@ def evaluate(
     plain: bool,
     rollout: int | None = None,
     coarse: Sequence[Data] = (),
+    quantities: Sequence[str] = (),
     trust: Sequence[str] = (),
     allow_changed_code: bool = False,
 ) -> dict[str, Any]:
@@ -116,6 +118,7 @@ def evaluate(
         plain: Print progress as plain lines.
         rollout: Steps per rollout of a field surrogate.
         coarse: The output of a cheaper solver for each simulation of `data`, in the same forms.
+        quantities: Functions to add to the run's `validation.quantities`.
         trust: Packages that an exported file or another user's run may import.
         allow_changed_code: Only warn if the model is no longer the trained one.
 
@@ -150,14 +153,19 @@ def evaluate(
     with guarded():
         surrogate = trained.surrogate(allow_changed_code=allow_changed_code)
         model, chain = surrogate.model, trained.chain
+        for use in config.validation.quantities:
+            plugins.load(use, "validation.quantities")
+    for use in quantities:
+        plugins.load(use, "--quantity")
     ragged.refuse_collating(model, "billow evaluate")
     fields = predicts_fields(model, chain)
     if fields and trained_on:
         raise ConfigError("--trained-on is for the baselines of point-cloud models. Remove it.")
-    if not fields and (rollout or coarse):
+    given = {"--rollout": rollout, "--coarse": coarse, "--quantity": quantities}
+    for flag in (flag for flag, value in given.items() if value and not fields):
         raise ConfigError(
             f"{type(model).__name__} is not a field surrogate (it does not predict an array "
-            f"'target'), so it takes no {'--rollout' if rollout else '--coarse'}."
+            f"'target'), so it takes no {flag}."
         )
     on = ", ".join(map(str, as_paths(data))) or "its validation samples"
     screen.print(f"{trained.checkpoint}: training step {surrogate.about.get('step')}, on {on}")
@@ -170,6 +178,7 @@ def evaluate(
             surrogate,
             read(data, name=TEST) if data else None,
             coarse=[*read(coarse, name=COARSE)] if coarse else [],
+            functions=quantities,
             draws=draws,
             folder=folder,
             horizon=rollout,

@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from transforms.fields import autoregressive_stage
+from transforms.tables import Table, has_table, input_frames
 from workflow.commands.evaluation.checkpoint_samples import stored_held_out_samples, whole_outputs
 from workflow.commands.evaluation.coarse_outputs import CoarseSeries, TrueOutputs
 from workflow.commands.evaluation.coarse_solver import CoarseComparison, describe_comparison
@@ -40,7 +41,7 @@ from workflow.data.contract.extremes import by_channel
 from workflow.data.protocols import Transform
 from workflow.data.types import Sample
 from workflow.data.windows.period import ANY_INTERVAL
-from workflow.data.windows.steps import INPUT, POSITIONS
+from workflow.data.windows.steps import INPUT, POSITIONS, TARGET
 from workflow.data.windows.trajectories import FURTHEST, PlacedStep, Predict, place_steps
 from workflow.driver.folder import write_json
 from workflow.errors import ConfigError, DataError
@@ -50,10 +51,12 @@ from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.local.trained_chain import for_trained_model, may_augment, sample_spacing
 from workflow.ingest.local.unseen_data import Simulation
 from workflow.scoring.cell_weights import CellWeights
+from workflow.scoring.channel_errors import ChannelScales
 from workflow.scoring.cost import StepCost, whole_grid
 from workflow.scoring.doubts import Doubt, doubt_of_errors
 from workflow.scoring.field_scores import levels_differ
 from workflow.scoring.member_scores import Origin
+from workflow.scoring.quantities import Quantities
 from workflow.scoring.rollouts import further_starts
 from workflow.scoring.scores import verdict
 from workflow.system.progress import Progress
@@ -107,6 +110,7 @@ def evaluate_fields(
     simulations: Iterable[Simulation] | None,
     *,
     coarse: Sequence[Simulation],
+    functions: Sequence[str],
     draws: int,
     folder: Path,
     horizon: int | None,
@@ -115,7 +119,8 @@ def evaluate_fields(
 ) -> dict[str, Any]:
     """Print, save and return the errors on `simulations` or, if None, on the validation samples.
 
-    `coarse` has a cheaper solver's output for each of the simulations, or nothing.
+    `coarse` has a cheaper solver's output for each of the simulations, or nothing. `functions`
+    are further `validation.quantities`.
     """
     from learners.evaluation.fields import FieldEvaluation, MeanLosses, SamplePredictor
 
@@ -131,8 +136,12 @@ def evaluate_fields(
     steps = itertools.chain(iter([first]), data.steps)
     has_members = first.sample.member is not None
     by_loss = MeanLosses(surrogate, target)
-    has_no_vrmse = model.predicts_logits or _is_one_cell(first, target)
-    if coarse and (has_no_vrmse or not data.history or POSITIONS in first.arrays):
+    scales = ChannelScales.of(surrogate.normaliser, surrogate.moments, target)
+    has_scaled_states = bool(data.history and scales)
+    is_one_cell = _is_one_cell(first, target)
+    has_no_vrmse = model.predicts_logits or (is_one_cell and not has_scaled_states)
+    has_grid = not (POSITIONS in first.arrays or has_table(chain) or is_one_cell)
+    if coarse and (has_no_vrmse or not data.history or not has_grid):
         raise ConfigError(
             "--coarse is for a model that predicts the next step of fields on a grid."
         )
@@ -143,19 +152,21 @@ def evaluate_fields(
     predict = SamplePredictor(surrogate, target, config.seed)
     nearest = None if data.has_time_window else _nearest(trained, surrogate, target)
     size = first.arrays[target].size
-    if size == 1 or CellWeights.declared(contract, chain, target).has_numbers:
+    is_one_number = size == 1 and not has_scaled_states
+    if is_one_number or CellWeights.declared(contract, chain, target).has_numbers:
         labels = [channel.label for channel in contract.channels([target])]
         labels = labels if len(labels) == size else [target]
         doubt_of = partial(_doubt, trained, data, has_members=has_members)
         return _evaluate_numbers(predict, nearest, steps, doubt_of, target, labels, folder, screen)
     periodic = traits_of(surrogate.network).periodic or False
+    quantities = Quantities([*dict.fromkeys([*config.validation.quantities, *functions])], contract)
     evaluation = FieldEvaluation(
         predict,
         draws=draws if predict.is_stochastic(fetched(first.arrays)) else 1,
         target=target,
         history=data.history,
         nearest=nearest,
-        horizon=horizon or (HORIZON if data.is_test else FURTHEST),
+        horizon=horizon or (HORIZON if data.is_test and not quantities.functions else FURTHEST),
         steps=horizon,
         restarts=data.restarts,
         apart=data.apart,
@@ -164,7 +175,10 @@ def evaluate_fields(
         on_progress=lambda line: screen.turn(lambda: line),
         baselines=config.validation.baselines,
         interpolate=data.interpolate,
-        periodic=None if POSITIONS in first.arrays else periodic,
+        periodic=periodic if has_grid else None,
+        is_table=has_table(chain),
+        scales=scales,
+        quantities=quantities,
         extremes=by_channel(trained.extremes(), contract, target) if data.history else None,
     )
     grid = whole_grid(first.sample.box, first.arrays[target].shape[1:], is_patch=data.apart)
@@ -186,7 +200,8 @@ def evaluate_fields(
         screen.print(describe_comparison(results["coarse"]))
     folder.mkdir(parents=True)
     evaluation.write(folder, results)
-    if data.history:  # in a file of its own, because it differs between equal evaluations
+    if data.history and data.has_time_window:
+        # It has a file of its own, because it differs between equal evaluations.
         timing = evaluation.timer.result(grid)._replace(on=predict.runtime())
         cost = StepCost(grid=grid, outputs=data.stride, model=timing)
         results["cost"] = report_cost(
@@ -219,8 +234,7 @@ def _select_data(
     trained: TrainedRun, target: str, simulations: Iterable[Simulation] | None
 ) -> _Data:
     config, chain = trained.config, trained.stages
-    window = autoregressive_stage(chain)
-    history = window.history if window and target in window.makes() else 0
+    history = input_frames(chain) if target in (INPUT, TARGET) else 0
     contract = trained.contract()
     contracts = [lambda: contract]
     reports: list[ReadReport] = []
@@ -236,7 +250,9 @@ def _select_data(
         stride=windows.stride if windows else 1,
     )
     if simulations is not None:
-        return data(steps=_steps_of(simulations, pipeline, contracts, reports), is_test=True)
+        tables = [stage for stage in chain if isinstance(stage, Table)]
+        read = _steps_of(simulations, pipeline, contracts, reports, tables)
+        return data(steps=read, is_test=True)
     samples = _validation_samples(trained.validated)
     are_patches = RIM in samples[0].arrays
     lacks_whole_outputs = are_patches and history > 0 and is_part(samples[0].box)
@@ -304,9 +320,11 @@ def _add_steps(
 def _channel_names(data: _Data, chain: Sequence[Transform]) -> list[str]:
     maker = next(stage for stage in chain if data.target in stage.makes())
     names = list(maker.records) if supports(maker, HasRecords) else []
-    if supports(maker, NamesChannels) and set(names) <= set(chains.required_records(chain)):
-        return [channel.label for channel in data.contracts[-1]().channels(names)]
-    return names
+    if has_table(chain):
+        names = [data.target]
+    elif not (supports(maker, NamesChannels) and set(names) <= set(chains.required_records(chain))):
+        return names
+    return [channel.label for channel in data.contracts[-1]().channels(names)]
 
 
 def _print_results(
@@ -332,7 +350,7 @@ def _print_results(
         screen.print(
             "No persistence or rollout: a stage after NextStep may have changed the target."
         )
-    elif data.history and not results["rollout"]:
+    elif data.has_time_window and not results["rollout"]:
         screen.print(
             "No rollout: no later sample is within reach, or the forcing until then is unknown. "
             "See --on, --rollout and NextStep's validation_unroll."
@@ -446,6 +464,7 @@ def _steps_of(
     make: Callable[..., Pipeline],
     contracts: list[Callable[[], DataContract]],
     reports: list[ReadReport],
+    tables: Sequence[Table],
 ) -> Iterator[PlacedStep]:
     """Yield the steps of each series, after listing its report and what returns its contract."""
     for i, series in enumerate(simulations):
@@ -454,6 +473,6 @@ def _steps_of(
         reports.append(series.report)
         samples = series.samples(pipeline)
         first = iter([*itertools.islice(samples, 1)])  # with which a time step is inferred
-        spacing = sample_spacing((), pipeline.windows, pipeline.contract)
+        spacing = sample_spacing(tables, pipeline.windows, pipeline.contract)
         for step in place_steps(itertools.chain(first, samples), spacing):
             yield step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))

@@ -20,7 +20,7 @@ from workflow.data.protocols import Transform
 from workflow.data.types import Sample
 from workflow.driver.planning.adapters import build_chain
 from workflow.driver.planning.chain_defaults import build_model
-from workflow.driver.planning.pretrained import with_fields
+from workflow.driver.planning.pretrained import with_fields, with_scaling
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest.local.trained_chain import with_prescribed
 from workflow.ingest.local.unseen_data import source_config
@@ -91,9 +91,13 @@ class TrainedRun:
 
         state, moments, facts = read_checkpoint(self.checkpoint)
         spec = self.config.transforms.normaliser
+        stored = facts["kept"]["transforms.normaliser"] or {}
+        if spec:  # the run may have taken these from its `init_from`
+            spec = spec | {key: stored[key] for key in ("fixed", "scaling") if stored.get(key)}
+        model = with_scaling(build_model(self.config, self.stages), stored.get("scaling"))
         seed = network_seed(facts["kept"]["learners.model"], self.config.seed)
         surrogate = make_surrogate(
-            with_fields(build_model(self.config, self.stages), network_seed=seed),
+            with_fields(model, network_seed=seed),
             inference_weights(state),
             spec and plugins.build(spec, "transforms.normaliser"),
             moments,

@@ -16,12 +16,13 @@ from transforms.graph import Graph
 from transforms.phase_space import PhaseSpace
 from transforms.spectrum import LogSpectrum
 from transforms.subsample import Subsample
+from transforms.tables import Table
 from workflow.commands.suggestion.inventory import Inventory
 from workflow.commands.suggestion.stored_arrays import StoredArray
 from workflow.config.loader import parse
 from workflow.data import plugins
 from workflow.data.abilities.transform_abilities import optional_records
-from workflow.data.windows.steps import TARGET
+from workflow.data.windows.steps import AFTER, TARGET
 from workflow.errors import sanitise_text
 from workflow.streams.layout_inference.draft import CONSTANT, COORDINATE
 
@@ -29,6 +30,7 @@ BOTH, INPUTS, TARGETS, WEIGHTS = "Inputs and targets", "Inputs", "Targets", "Wei
 PARAMETERS, COORDINATES, LEFT_OUT = "Parameters", "Coordinates", "Left out"
 ROLES = BOTH, INPUTS, TARGETS, WEIGHTS, PARAMETERS, COORDINATES, LEFT_OUT
 UNDECLARED = "may be a result; see --prescribed"
+INITIAL = "sets only the initial state; if it also acts later, see --prescribed"
 MAX_OWNERS = 8  # of an attribute that is listed for each
 WIDTH = 98  # of a comment, unless one name is longer
 
@@ -88,6 +90,8 @@ def account(source: Inventory, proposal: Proposal) -> dict[str, Entry]:
 def _why_unused(source: Inventory, parameter: str) -> str:
     if parameter in source.input_parameters:
         return "the model takes no parameters"
+    if parameter in source.initial:
+        return INITIAL
     if parameter in source.varying_parameters:
         return UNDECLARED
     count, outputs = len(source.parameters.get(parameter, ())), len(source.stamps)
@@ -110,6 +114,9 @@ def _roles_of_records(chain: Sequence[Mapping[str, Any]]) -> Iterator[tuple[Iter
         if isinstance(stage, NextStep):
             yield stage.records, BOTH if stage.history else TARGETS
             yield stage.given, INPUTS
+        elif isinstance(stage, Table):
+            yield (name for name in needed if name.startswith(f"{AFTER}/")), TARGETS
+            yield needed, INPUTS
         elif isinstance(stage, Channels):
             yield needed, TARGETS if stage.name == TARGET else INPUTS
         elif isinstance(stage, Graph):

@@ -18,10 +18,12 @@ from workflow.errors import sanitise_text
 from workflow.streams.layout_inference.text import flow
 
 ASSEMBLE = {"use": "transforms.fields:Assemble"}
+KEEP_VALUES = {"use": "transforms.fields:Mask", "detect": False}
 BATCH_SIZE = 8
 BATCHES = 4  # per sample
 EVERY = 6  # outputs of particles, of which one is held out
 LAST = 4  # outputs of a single simulation that are never trained on
+MANY_SAMPLES = 1000  # in the reservoir, which each checkpoint writes
 LEARNERS = 2  # for particles
 
 
@@ -35,6 +37,7 @@ class Training:
     batches: int = BATCHES
     fitted_batches: int | None = None  # replaces them for a short sample
     patch: list[int] | None = None
+    rows: int | None = None  # of a table, at each use
     parts: Parts | None = None
     balances_regimes: bool = True
     has_stall_budget: bool = True
@@ -50,6 +53,10 @@ class Storage:
     checkpoint_budget: float | None = None
     frames: int = 0  # that replay then holds
     gib: float = 0.0  # of those
+
+    @property
+    def is_many_samples(self) -> bool:
+        return (self.reservoir or 0) > MANY_SAMPLES
 
 
 def one_line(text: str) -> str:
@@ -71,12 +78,14 @@ _DEFAULTS = {
     "BATCH_SIZE": BATCH_SIZE,
     "EVERY": EVERY,
     "EXPLAINED": EXPLAINED,
+    "KEEP_VALUES": KEEP_VALUES,
     "LEARNERS": LEARNERS,
     "LONGER_STRIDE": LONGER_STRIDE,
     "NEXT_STEP": NEXT_STEP,
     "RELATIVE_NOISE": RELATIVE_NOISE,
     "UNROLL": UNROLL,
     "lr": AUTO,
+    "is_local": False,
     "meshes": None,
     "particles": None,
     "storage": Storage(),

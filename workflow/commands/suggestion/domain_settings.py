@@ -15,12 +15,15 @@ from typing import Any
 import numpy as np
 
 from workflow.commands.suggestion.cell_sizes import DECLARED, Weighting, weightings
+from workflow.commands.suggestion.channel_settings import ChannelSettings, Step, channel_settings
 from workflow.commands.suggestion.examined_outputs import RUN_LENGTH, Output, Reading, examine
 from workflow.commands.suggestion.inventory import Inventory
 from workflow.commands.suggestion.network_size import (
     SMOOTH_CELLS,
     SMOOTH_CHANGE_CELLS,
+    WIDTH,
     NetworkSize,
+    fitted_width,
     folded_size,
 )
 from workflow.commands.suggestion.pairing import usual_interval
@@ -41,6 +44,7 @@ NETWORK = "learners.gated_net:GatedNet"
 LONGER_STRIDE = 4  # that a config suggests
 FEWEST_RUNS, RUNS = 2, 16  # that are read, spread over the source
 MAX_VALUES = 2**25  # in more than the fewest
+CELLS_PER_CHANNEL = 20  # in all runs together, if the grid is small
 MAX_LISTED = 12  # channels whose evidence is written
 
 
@@ -57,11 +61,21 @@ class DomainSettings:
     weighting: Weighting = field(default_factory=Weighting)
     is_smooth: bool = False
     axes: Sequence[str] = ()  # see `Box.axes`
+    channels: ChannelSettings = field(default_factory=ChannelSettings)
+    inputs: ChannelSettings = field(default_factory=ChannelSettings)  # those that are given
+    has_invalid_cells: bool = False  # which may have an undeclared fill value
+
+    @property
+    def needs_all_values(self) -> bool:
+        """Whether the search for outliers and instabilities would reject what is to be learned."""
+        return self.channels.is_compressed and bool(self.travel.grid) and not self.has_invalid_cells
 
     def network(self, **sizes: int) -> dict[str, Any]:
         """Return the network for fields, with these numbers of channels and frames."""
         network = {"use": NETWORK, **sizes, "dimensions": len(self.travel.grid)}
         network["reach"] = self.travel.reach()
+        if (width := fitted_width(sizes["channels"], self.channels.is_compressed)) != WIDTH:
+            network["width"] = width
         if any(self.periodic):
             network["periodic"] = True if all(self.periodic) else [*self.periodic]
         return network
@@ -111,12 +125,18 @@ def domain_settings(
         given: The static fields, one of which may hold the sizes of the cells.
         stride: The outputs that one model step advances.
     """
-    runs = max(FEWEST_RUNS, min(RUNS, MAX_VALUES // (RUN_LENGTH * math.prod(shape))))
+    wanted = max(RUNS, CELLS_PER_CHANNEL * shape[0] // math.prod(shape[1:]))
+    runs = max(FEWEST_RUNS, min(wanted, MAX_VALUES // (RUN_LENGTH * math.prod(shape))))
     read = partial(examine, source, stages, records, given, runs)
     outputs = [*read(Reading())]
-    travel = Travel(shape[1:], math.inf if steady else cells_travelled(_runs_of(outputs))).over(
-        stride
-    )
+    steps = [Step(a.cells, b.cells, b.simulation) for a, b in pairwise(outputs) if b.follows]
+    channels = channel_settings(steps, outputs[0].labels) if steps and not steady else None
+    channels = channels or ChannelSettings()
+    if math.prod(shape[1:]) == 1:
+        return DomainSettings(Travel(shape[1:]), channels=channels)
+    cells = math.inf if steady else cells_travelled(_runs_of(outputs))
+    is_wide = fitted_width(shape[0], channels.is_compressed) > WIDTH
+    travel = Travel(shape[1:], cells, is_wide=is_wide).over(stride)
     if not outputs:
         unknown = "Check: the sample cannot tell which axes are periodic, or what is conserved."
         return DomainSettings(travel, evidence=[unknown])
@@ -141,7 +161,17 @@ def domain_settings(
     warnings = travel.warnings(*usual_interval(source, records))
     is_smooth, axes = all(_are_smooth(outputs)), outputs[0].axes
     return DomainSettings(
-        travel, periodic, conserved, evidence, warnings, repeated, weighting, is_smooth, axes
+        travel,
+        periodic,
+        conserved,
+        evidence,
+        warnings,
+        repeated,
+        weighting,
+        is_smooth,
+        axes,
+        channels,
+        has_invalid_cells=any(np.isnan(output.cells).any() for output in outputs),
     )
 
 

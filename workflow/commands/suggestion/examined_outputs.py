@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from itertools import chain as chained
 from itertools import islice, pairwise
@@ -26,12 +26,14 @@ from workflow.data.windows.trajectories import place_of
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.scoring.cell_weights import LATITUDE, MEASURE, CellWeights
+from workflow.scoring.channel_errors import some_cells
 from workflow.scoring.domain import Drift, drift_ratio, line_cells, sums_of, weights_along_axes
 from workflow.scoring.travel import MAX_CHANNELS, examined_cells
 from workflow.streams.openpmd.iteration import Iteration
 
 RUN_LENGTH = 3  # consecutive outputs
 ZERO_MEAN = 1e-3  # of a channel's standard deviation
+KEPT_VALUES = 2**14  # of an output, that show the range of each channel
 SPREAD_CELLS = 2**18  # that show the typical change
 
 
@@ -45,6 +47,8 @@ class Output(NamedTuple):
         drifts: By weighting and channel, since the previous output that was read, if that is of its
             member.
         has_drifted: By weighting and channel, whether a run would have refused its mean by now.
+        cells: Some of them, from all over the grid, (channels, cells).
+        simulation: The one that it belongs to.
         latitudes: The axes that are such.
         sizes: The areas or volumes of the cells, if the data declares any and this is the first.
     """
@@ -57,6 +61,8 @@ class Output(NamedTuple):
     drifts: Sequence[Sequence[float | None]] | None
     has_drifted: Sequence[Sequence[bool]]
     has_zero_mean: Sequence[bool]
+    cells: Array
+    simulation: Hashable
     latitudes: Collection[str] = ()
     sizes: Array | None = None
 
@@ -215,6 +221,8 @@ class _Reduced:
             drifts=drifts,
             has_drifted=[[one.is_harmful(outputs) for one in own] for own in self._totals],
             has_zero_mean=(means**2 <= ZERO_MEAN**2 * (squares - means**2)).tolist(),
+            cells=some_cells(self._spread.values, KEPT_VALUES // len(means)).astype(np.float64),
+            simulation=self._simulation,
             sizes=np.concatenate(sizes) if sizes else None,
         )
 

@@ -15,23 +15,25 @@ import shutil
 import sys
 import tempfile
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import closing, contextmanager, redirect_stdout
+from contextlib import closing, contextmanager, redirect_stdout, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import numpy as np
 
+from workflow.commands.suggestion.generator_traits import is_read_later, is_state_vector, sets_start
 from workflow.commands.suggestion.inventory import Inventory, take_inventory
 from workflow.data import plugins
 from workflow.data.types import Array, Member, StreamState
+from workflow.data.windows.steps import AFTER, BEFORE
 from workflow.errors import BillowError, ConfigError, DataError
 from workflow.ingest.ensemble.design import MemberSpec
 from workflow.ingest.ensemble.feeds import Output
 from workflow.ingest.ensemble.multiplexer import Published
 from workflow.ingest.ensemble.producer_feed import ProducerFeed
-from workflow.streams.generator import is_generator
+from workflow.streams.generator import HAS_GRID, is_generator
 from workflow.streams.layout_inference.text import flow
-from workflow.streams.openpmd.schema import Layout
+from workflow.streams.openpmd.schema import MESHES, Layout
 from workflow.system.processes import STDERR, STDOUT
 
 FUNCTION = re.compile(r"[\w./-]+:[\w.]+")
@@ -43,7 +45,7 @@ NUMERICAL = re.compile(
 )
 SPREADS = (0.25, 0.05, 0.0)  # around a default; the next one is tried if a simulation fails
 GUESSES = (1.0, 0.1, 0.01)  # for an argument without a default, in the same way
-MEMBERS = 24
+MEMBERS, MORE_MEMBERS = 24, 64
 MOST_OUTPUTS = 40  # of each simulation in the sample
 FEWEST_OUTPUTS = 6  # the same, however large they are
 MOST_BYTES = 2**27  # of each simulation
@@ -60,6 +62,7 @@ class Study:
         fixed: Its other numeric arguments, which keep their defaults.
         is_seeded: Whether it takes a seed.
         spread: The half-width of the ranges, relative to their middles.
+        has_grid: Whether its arrays are fields, and not vectors of quantities.
     """
 
     use: str
@@ -68,6 +71,11 @@ class Study:
     fixed: tuple[str, ...] = ()
     is_seeded: bool = False
     spread: float = 0.0
+    has_grid: bool = True
+
+    @property
+    def producer(self) -> dict[str, object]:
+        return {"use": self.use} | ({} if self.has_grid else {HAS_GRID: False})
 
     @property
     def is_ensemble(self) -> bool:
@@ -80,14 +88,16 @@ class Study:
             for name, centre in self.centres.items()
         }
 
-    def section(self) -> str:
+    def section(self, members: int) -> str:
         """Return the `source` section of the config."""
-        producer = {"use": self.use} | ({} if self.spread else dict(self.centres))
+        producer = self.producer | ({} if self.spread else dict(self.centres))
         lines = ["source:", f"  producer: {flow(producer)}"]
+        if not self.has_grid:
+            lines.append("  # Check: its vectors list quantities. For cells, use --axes x.")
         if self.fixed:
             lines.append(f"  # These arguments keep their defaults: {', '.join(self.fixed)}.")
         if self.is_ensemble:
-            lines += ["  ensemble:", f"    members: {MEMBERS}             # simulations"]
+            lines += ["  ensemble:", f"    members: {members}             # simulations"]
         if self.centres and self.spread:
             lines.append("    parameters:")
             low, high = self.at(-1), self.at(1)
@@ -104,14 +114,44 @@ class Study:
         return found
 
 
+@dataclass
+class _Sample:
+    """What is kept of the outputs of a study.
+
+    Attributes:
+        first: The arrays of the very first one.
+        peaks: The largest magnitudes of each array that is a vector.
+        has_ended: Whether the simulations ended within the sample.
+    """
+
+    first: Mapping[str, Array] = field(default_factory=dict)
+    peaks: dict[str, Array] = field(default_factory=dict)
+    has_ended: bool = True
+
+    def add(self, output: Output) -> None:
+        arrays = _arrays_of(output)
+        self.first = self.first or arrays
+        for name, values in arrays.items():
+            if MESHES in name and values.ndim == 1:
+                self.peaks[name] = np.fmax(self.peaks.get(name, 0), abs(values))
+
+    def has_only_vectors(self) -> bool:
+        """Return whether all arrays list quantities, and some list several."""
+        vectors = [peaks for peaks in self.peaks.values() if len(peaks) > 1]
+        is_complete = self.peaks.keys() == self.first.keys()
+        return bool(vectors) and is_complete and any(map(is_state_vector, vectors))
+
+
 def names_function(source: Path) -> bool:
     """Return whether the argument of `--from` is `module:function` instead of a file."""
     return bool(FUNCTION.fullmatch(str(source))) and not source.exists()
 
 
 @contextmanager
-def sampled(use: str, prescribed: Collection[str] = ()) -> Iterator[Inventory]:
-    """Run a generator, and yield the inventory of its sample.
+def sampled(
+    use: str, prescribed: Collection[str] = (), has_grid: bool | None = None
+) -> Iterator[Inventory]:
+    """Run a generator, and yield the inventory of its sample. `has_grid` is inferred by default.
 
     Raises:
         ConfigError: It is no generator, or it fails.
@@ -119,12 +159,18 @@ def sampled(use: str, prescribed: Collection[str] = ()) -> Iterator[Inventory]:
     with tempfile.TemporaryDirectory(prefix="billow-init-") as folder:
         file = Path(folder, "sample.bp5")
         with _printing_to_stderr():
-            study, has_ended = _first_that_works(_study_of(plugins.with_module_name(use)), file)
+            study = replace(
+                _study_of(plugins.with_module_name(use)), has_grid=has_grid is not False
+            )
+            study, sample = _first_that_works(study, file)
+            if has_grid is None and sample.has_only_vectors():
+                study, sample = _first_that_works(replace(study, has_grid=False), file)
+            initial = [name for name in study.centres if _is_initial(study, name, sample)]
         found = take_inventory(file, prescribed=prescribed)
-        found.declared = study.centres
-        found.recording = replace(found.recording, finished=has_ended)
+        found.declared, found.initial = study.centres.keys() - {*initial}, initial
+        found.recording = replace(found.recording, finished=sample.has_ended)
         found.title = study.use
-        found.section = study.section()
+        found.section, found.larger_section = map(study.section, (MEMBERS, MORE_MEMBERS))
         found.warnings = study.warnings()
         yield found
 
@@ -180,7 +226,7 @@ def _is_physical(argument: inspect.Parameter) -> bool:
     return is_real and 0 < abs(default) < math.inf and not NUMERICAL.fullmatch(argument.name)
 
 
-def _first_that_works(study: Study, file: Path) -> tuple[Study, bool]:
+def _first_that_works(study: Study, file: Path) -> tuple[Study, _Sample]:
     """Write the sample of the widest ranges that the generator withstands."""
     errors = []
     for spread in SPREADS if study.centres or study.guessed else SPREADS[-1:]:
@@ -195,25 +241,44 @@ def _first_that_works(study: Study, file: Path) -> tuple[Study, bool]:
     raise ConfigError(f"--from: '{study.use}' failed: {str(errors[-1]).rstrip('.')}.{advice}")
 
 
-def _write_sample(study: Study, file: Path) -> bool:
-    """Return whether the simulations ended within the sample."""
+def _is_initial(study: Study, name: str, sample: _Sample) -> bool:
+    """Return whether an argument only sets the state, which would mislead a model that got it."""
+    if not study.spread or is_read_later(plugins.load(study.use, "--from"), name):
+        return False
+    value = study.at(1)[name]
+    spec = MemberSpec(index=0, parameters=study.at(0) | {name: value}, seed=1, held_out=False)
+    with suppress(BillowError), closing(ProducerFeed(study.producer, spec)) as feed:
+        changed = _arrays_of(next(_first_outputs(feed)))
+        is_table = all(any(f"/{half}/" in key for key in changed) for half in (BEFORE, AFTER))
+        start = {key: one for key, one in sample.first.items() if f"/{AFTER}/" not in key}
+        return sets_start(start, changed, value, is_table=is_table)
+    return False
+
+
+def _arrays_of(output: Output) -> dict[str, Array]:
+    variables = output.content.variables.items()
+    return {name: block for name, array in variables for _, block in array.blocks[:1]}
+
+
+def _write_sample(study: Study, file: Path) -> _Sample:
     from workflow.streams.writers.adios import AdiosWriter  # loads ADIOS2
 
     shutil.rmtree(file, ignore_errors=True)
-    number, has_ended = 0, True
+    number, sample = 0, _Sample()
     with AdiosWriter("BP5", file, None, parameters={}, encoding="variable_based") as writer:
         for index, side in enumerate((0, -1, 1) if study.is_ensemble else (0,)):
             parameters = study.at(side)
             spec = MemberSpec(index=index, parameters=parameters, seed=index + 1, held_out=False)
-            with closing(ProducerFeed({"use": study.use}, spec)) as feed:
+            with closing(ProducerFeed(study.producer, spec)) as feed:
                 for position, output in enumerate(_first_outputs(feed)):
+                    sample.add(output)
                     layout = output.content
                     if study.is_ensemble:
                         layout = _labelled(output, number, spec, position)
                     writer.put_layout(layout)
                     number += 1
-                has_ended &= feed.state() is StreamState.ENDED
-    return has_ended
+                sample.has_ended &= feed.state() is StreamState.ENDED
+    return sample
 
 
 def _first_outputs(feed: ProducerFeed) -> Iterator[Output]:

@@ -62,6 +62,7 @@ class Inventory:
     If the file is only a sample of a generator, `title` names that, `section` is the `source` of
     its config, and `warnings` say what was assumed for it. `prescribed` are the names that the user
     has declared as known in advance, and `declared` those that the source itself has.
+    Those in `initial` have an effect only through the state.
     """
 
     path: Path
@@ -81,8 +82,10 @@ class Inventory:
     drifting: set[str] = field(default_factory=set)  # parameters that change within a simulation
     prescribed: Collection[str] = ()
     declared: Collection[str] = ()
+    initial: Collection[str] = ()
     title: str = ""
     section: str = ""
+    larger_section: str = ""  # with more simulations, for a step that is hard to learn
     warnings: Sequence[str] = ()
 
     @property

@@ -1,14 +1,16 @@
-"""Estimate the cost of the network of `billow init`, and size one that folds blocks of cells."""
+"""Size the networks of `billow init`, and estimate their cost."""
 
 from __future__ import annotations
 
 import math
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from workflow.commands.suggestion.reach import Travel, is_large
 
 FOLD = 2
 WIDTH, MOST_WIDTH = 16, 32  # the former is the default of `GatedNet`
+FEW_CHANNELS = 12  # that the default width can carry
+CELL_WIDTH, LARGEST_WIDTH = 64, 256
 SMOOTH_CELLS = 8  # the typical wavelength from which a field may be folded
 SMOOTH_CHANGE_CELLS = 5  # and that of its change, which is rougher even in a smooth flow
 SHORT_AXIS = 64  # cells, below which an odd length costs more than folding saves
@@ -30,11 +32,25 @@ class NetworkSize(NamedTuple):
         return (2 * gates * self.width**2 + (2 * self.width + values) * values) / cells
 
 
+def fitted_width(channels: int, is_compressed: bool) -> int:
+    """Return a width with room for all channels. Compressed ones interact less simply."""
+    if channels <= FEW_CHANNELS and not is_compressed:
+        return WIDTH
+    return min(max(MOST_WIDTH, 2 ** (channels - 1).bit_length()), LARGEST_WIDTH)
+
+
+def cell_network(channels: int, extra_channels: int) -> dict[str, Any]:
+    """Return the network for states without a grid."""
+    extra = {"extra_channels": extra_channels} if extra_channels else {}
+    width = min(max(CELL_WIDTH, 2 * fitted_width(channels, is_compressed=True)), LARGEST_WIDTH)
+    return {"use": "learners.cell_net:CellNet", "channels": channels, **extra, "width": width}
+
+
 def folded_size(travel: Travel, channels: int) -> NetworkSize | None:
     """Return a folded network, if the grid is large and that saves enough."""
     plain, grid = NetworkSize(travel.reach()), travel.grid
     divides = all(length % FOLD == 0 or length >= SHORT_AXIS for length in grid)
-    if not (is_large(grid) and len(grid) > 1 and divides):
+    if travel.is_wide or not (is_large(grid) and len(grid) > 1 and divides):
         return None
     values = FOLD ** len(grid) * channels
     width = min(max(WIDTH, 8 * math.ceil(values / 8)), MOST_WIDTH)

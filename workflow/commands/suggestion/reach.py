@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 MAX_CELLS = 2**16  # of a sample; larger grids are trained on in patches
 REACHES = (6, 10, 18, 34, 66, 130)  # of `GatedNet` in cells or blocks, with one more layer each
 # By the number of axes. In one dimension, a further layer costs little.
 LEAST_REACH, MOST_REACH = {1: 18, 2: 10, 3: 10}, {1: 130, 2: 66, 3: 34}
+LEAST_WIDE_REACH = 6  # a wide network spends its work on the channels instead
 # Small patches make quick steps, and many steps are what a model needs.
 PATCH_SIDES, LONGEST_SIDES = {1: 1024, 2: 40, 3: 20}, {1: 1024, 2: 160, 3: 40}
 SIDE_IN_TRAVELS, LEAST_SIDE_IN_TRAVELS = 8, 5  # so that the rim of a patch covers most of one
@@ -25,12 +26,14 @@ def is_large(grid: Sequence[int]) -> bool:
 class Travel:
     """The `cells` that a signal crosses on a grid in one model step, of `stride` outputs.
 
-    They are None if that is unknown, and infinite for a steady result.
+    They are None if that is unknown, and infinite for a steady result. `is_wide` says that the
+    network has more than its default width.
     """
 
     grid: Sequence[int] = ()
     cells: float | None = None
     stride: int = 1
+    is_wide: bool = False
 
     def patch_size(self) -> list[int]:
         """Return the cells of a patch along each axis."""
@@ -52,11 +55,14 @@ class Travel:
         useful = max(sample) // 2 if is_large(self.grid) else max(sample) - 1
         wanted = min(SPARE_FACTOR * (self.cells or 0) + SPARE_CELLS, useful)
         least, most = LEAST_REACH[len(self.grid)], MOST_REACH[len(self.grid)]
+        least = LEAST_WIDE_REACH if self.is_wide and self.cells is not None else least
         return next(fold * n for n in REACHES if fold * n >= min(max(wanted, least), most))
 
     def over(self, outputs: int) -> Travel:
         """Return the travel in a model step of so many outputs."""
-        return Travel(self.grid, self.cells and outputs * self.cells, outputs * self.stride)
+        return replace(
+            self, cells=self.cells and outputs * self.cells, stride=outputs * self.stride
+        )
 
     def followed_cells(self) -> float:
         """Return the longest travel that such a network learns."""

@@ -33,6 +33,7 @@ from workflow.commands.suggestion.readers import choose_readers
 from workflow.commands.suggestion.stored_arrays import ATTRIBUTE
 from workflow.commands.suggestion.suggest_declared import suggest_declared_config
 from workflow.commands.suggestion.suggest_fields import STEPS, last_outputs, suggest_field_config
+from workflow.commands.suggestion.suggest_table import is_table, suggest_table_config
 from workflow.commands.suggestion.trial import try_config
 from workflow.data.contract.particle_names import (
     POSITION_COMPONENT,
@@ -103,6 +104,8 @@ def _require_prescribed(source: Inventory, entries: Mapping[str, Entry]) -> None
 
 def _propose(source: Inventory, species: str | None, stride: int) -> Proposal:
     totals = {name: sum(info.counts) for name, info in source.species.items() if any(info.counts)}
+    if is_table(source) and source.inferred is None and species is None:
+        return suggest_table_config(source, _source_section(source))
     if source.inferred is not None and species is None:
         layout = source.inferred.layout
         mesh = next((name for name, table in layout.points.items() if table.cells), None)

@@ -12,12 +12,13 @@ from workflow.commands.suggestion.inventory import Inventory
 from workflow.commands.suggestion.pairing import NEXT_STEP, pairing_settings, takes_interval
 from workflow.commands.suggestion.reach import Travel, is_large
 from workflow.commands.suggestion.suggest_fields import (
-    NOISY_STEPS,
     PATCH_STEPS,
     STEPS,
     fit_to_windows,
     last_outputs,
+    learning_rate,
     parameters_stage,
+    steps_after_end,
     storage_settings,
     training_settings,
 )
@@ -139,7 +140,7 @@ def suggest_declared_config(
         fit_to_windows(training, source, predicted, pairing, obstacle)
     values = _frame_values(source, predicted + given if steady else predicted, varying)
     most = LARGE_RESERVOIR if has_seeds else None
-    steps = STEPS if steady else NOISY_STEPS
+    steps = STEPS if steady else steps_after_end(domain)
     text = render(
         source=section,
         chain=chain,
@@ -149,6 +150,7 @@ def suggest_declared_config(
         domain=domain,
         on_grid=mesh is None,
         steady=steady,
+        lr=learning_rate(domain),
         steps_after_end=PATCH_STEPS[len(grid)] if is_large(grid) else steps,
     )
     warnings = [*domain.warnings]

@@ -19,8 +19,9 @@ from workflow.commands.suggestion.config_text import (
     Training,
     render,
 )
-from workflow.commands.suggestion.domain_settings import domain_settings
+from workflow.commands.suggestion.domain_settings import DomainSettings, domain_settings
 from workflow.commands.suggestion.inventory import Inventory, readable_iterations
+from workflow.commands.suggestion.network_size import cell_network
 from workflow.commands.suggestion.pairing import (
     NEXT_STEP,
     count_samples,
@@ -35,6 +36,7 @@ from workflow.config.schema import LEAST_RECENT, ReplayConfig, ValidationConfig
 from workflow.data.tiles import make_tiles
 from workflow.data.types import Frame
 from workflow.data.windows.period import INTERVAL
+from workflow.driver.planning.recipe import AUTO
 from workflow.errors import ConfigError
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.meshes import REFINED
@@ -48,6 +50,9 @@ PART_REPLAY_BYTES = 3 * 2**29  # if they are tiles, which are more varied than w
 MIN_RESERVOIR = 2
 PATCH_BATCHES = {1: 8, 2: 4, 3: 2}  # by the number of axes
 PATCH_STEPS = {1: 2500, 2: 2500, 3: 1500}  # after the end of the stream
+CELL_STEPS, CELL_EVALUATION = 8000, 200  # after the end of the stream, for states without a grid
+CELL_BATCH, CELL_RESERVOIR = 64, 4096  # such states, unless they are rows of a table
+COMPRESSED_STEPS, COMPRESSED_RATE = 2000, 0.015  # for fields that span orders of magnitude
 MOST_BATCHES = 50  # per sample, however many patches it would take to cover it
 RECENT_OUTPUTS = 2  # of a large grid, each of which gives many patches
 LARGE_BYTES = 2**20  # of an output whose checkpoints get a budget
@@ -83,7 +88,10 @@ def suggest_field_config(source: Inventory, section: str, stride: int = 1) -> Pr
     shape = (count, *grid)
     domain = domain_settings(source, [], records, shape=shape, given=[*static], stride=stride)
     parameters = source.input_parameters + [INTERVAL] * takes_interval(pairing)
+    is_local = math.prod(grid) == 1
     training = training_settings(domain.travel, BATCH_SIZE, domain.axes if source.axes else None)
+    if is_local:
+        training = training_of_cells(source, CELL_BATCH)
     stages = [ASSEMBLE] if source.axes and not training.parts else []  # a histogram has no boxes
     chain: list[dict[str, Any]] = [*stages, {"use": NEXT_STEP, "records": records, **options}]
     if parameters:
@@ -93,17 +101,29 @@ def suggest_field_config(source: Inventory, section: str, stride: int = 1) -> Pr
     fit_to_windows(training, source, records, pairing)
     frame_values = math.prod(grid) * (count + len(parameters))
     extra = sum(static.values()) + len(parameters)
+    most = CELL_RESERVOIR if domain.channels.is_compressed else None
+    storage = storage_settings(frame_values, pairing, training, most)
+    network = domain.network(channels=count, **{"extra_channels": extra} if extra else {})
+    steps = steps_after_end(domain)
+    if is_local:
+        storage = storage_of_cells(frame_values * (1 + pairing.get("unroll", 1)))
+        network, steps = cell_network(count, extra), CELL_STEPS
+    if source.larger_section and (is_local or domain.channels.is_compressed):
+        section, training.batches = source.larger_section, max(1, training.batches // 2)
+        training.fitted_batches = None
     text = render(
         source=section,
+        lr=learning_rate(domain),
         meshes=sorted(source.meshes),
         chain=chain,
         training=training,
-        storage=storage_settings(frame_values, pairing, training),
-        network=domain.network(channels=count, **{"extra_channels": extra} if extra else {}),
+        storage=storage,
+        network=network,
         domain=domain,
-        on_grid=True,
+        on_grid=not is_local,
+        is_local=is_local,
         steady=False,
-        steps_after_end=PATCH_STEPS[len(grid)] if is_large(grid) else NOISY_STEPS,
+        steps_after_end=steps,
     )
     reasons = {name: _why_unused(source, name, [*channels]) for name in source.meshes}
     reasons |= dict.fromkeys(source.species, "the species is empty")
@@ -117,6 +137,36 @@ def _why_unused(source: Inventory, mesh: str, predicted: Sequence[str]) -> str:
     if count < outputs:
         return f"in only {count} of {outputs} outputs"
     return f"not on the grid of {predicted[0]}"
+
+
+def steps_after_end(domain: DomainSettings) -> int:
+    """Return the training steps that a next-step model gets once the data has ended."""
+    if is_large(domain.travel.grid):
+        return PATCH_STEPS[len(domain.travel.grid)]
+    return COMPRESSED_STEPS if domain.channels.is_compressed else NOISY_STEPS
+
+
+def learning_rate(domain: DomainSettings) -> float | str:
+    """Return that of the optimizer. Under a power law, a convolution needs a lower one."""
+    has_grid = math.prod(domain.travel.grid) > 1
+    return COMPRESSED_RATE if domain.channels.is_compressed and has_grid else AUTO
+
+
+def training_of_cells(source: Inventory, batch_size: int) -> Training:
+    """Return the settings for states without a grid, whose steps are cheap."""
+    return Training(
+        validation={"windows": ValidationConfig().windows, "evaluate_every": CELL_EVALUATION},
+        batch_size=batch_size,
+        batches=1,
+        balances_regimes=False,
+        has_stall_budget=not source.section,
+    )
+
+
+def storage_of_cells(sample_values: int) -> Storage:
+    """Return room for many small samples."""
+    samples = min(CELL_RESERVOIR, REPLAY_BYTES // (8 * sample_values))
+    return Storage(reservoir=samples, frames=samples, gib=samples * 4 * sample_values / 2**30)
 
 
 def last_outputs(source: Inventory) -> dict[str, int]:

@@ -74,7 +74,7 @@ def try_config(source: Inventory, text: str) -> list[str]:
     faults = [
         (why, count) for why, count in tried.dropped.faults() if not any(why in s for s in lines)
     ]
-    what = "could be paired" if config.replay.augment else "gave samples"
+    what = "could be paired" if _has_patches(config) else "gave samples"
     lines.append(
         f"The values of the first {tried.total} outputs were read; {tried.training} {what}."
     )
@@ -84,9 +84,13 @@ def try_config(source: Inventory, text: str) -> list[str]:
     return lines
 
 
+def _has_patches(config: Config) -> bool:
+    return any(spec["use"].endswith(":Patch") for spec in config.replay.augment)
+
+
 def _try_values(source: Inventory, config: Config) -> Counts:
     chain = [plugins.build(spec, "transforms.chain") for spec in config.transforms.chain]
-    if config.replay.augment:  # the window of a large grid would take the memory of ten outputs
+    if _has_patches(config):  # the window of a large grid would take the memory of ten outputs
         chain = [stage.one_step() if supports(stage, Unrolls) else stage for stage in chain]
     tiles = with_chain_defaults(config, chain).source.tiles
     draw = chains.draw_ranges(chain, seed=config.seed)

@@ -4,7 +4,7 @@ They exist only if the model asks for a context. As arrays of samples and batche
 replay, validation, votes and checkpoints like all others, but they are never normalised.
 
     a sample has           TIME, TIME_STEP, SPACING, HISTORY, and PARAMETER + name
-    normalisation adds     MEAN + array and STD + array, for one model step
+    normalisation adds     MEAN + array and STD + array, and any LAW + array, for one model step
     a learner adds         STEP, and UNROLLED_STEP in a rollout
 
 In a sample, each is a float64 vector, after any axis of unrolled steps. NaN is an unknown value.
@@ -21,7 +21,7 @@ import numpy as np
 
 from workflow.data.abilities.model_abilities import ChoosesPrecision
 from workflow.data.abilities.ragged import SHAPES, count_samples
-from workflow.data.abilities.transform_abilities import HasScale, supports
+from workflow.data.abilities.transform_abilities import HasScale, power_law_of, supports
 from workflow.data.protocols import Normaliser
 from workflow.data.types import Array
 from workflow.data.windows.steps import step_shapes
@@ -34,6 +34,7 @@ HISTORY = f"{PREFIX}history"  # frames of the target at the start of the input
 PARAMETER = f"{PREFIX}parameter:"
 MEAN = f"{PREFIX}mean:"
 STD = f"{PREFIX}std:"
+LAW = f"{PREFIX}law:"  # (samples, 2, channels, 1, ...): a `PowerLaw`
 STEP = f"{PREFIX}step"
 UNROLLED_STEP = f"{PREFIX}unrolled_step"
 SEEDS = f"{PREFIX}seeds"  # (samples, seeds): which nodes of the mesh a subgraph's first ones are
@@ -68,7 +69,7 @@ def statistics(
 ) -> dict[str, Array]:
     """Return the mean and std that give a batch (samples, ...) its physical units again.
 
-    The result is empty if the normaliser does more than shift and scale.
+    The result is empty if the normaliser does more than compress, shift and scale.
     """
     if normaliser is not None and not is_affine(type(normaliser)):
         return {}
@@ -80,8 +81,11 @@ def statistics(
     found = {}
     for name, shape in step_shapes(sample, history).items():
         scale: tuple[Array, Array] = np.zeros(()), np.ones(())
+        like = np.broadcast_to(0.0, (1, *shape))
         if supports(normaliser, HasScale):
-            scale = normaliser.scale(name, np.broadcast_to(0.0, (1, *shape)), moments)
+            scale = normaliser.scale(name, like, moments)
+        if law := power_law_of(normaliser, name, like, moments):
+            found[LAW + name] = np.array([law]).repeat(count_samples(data), axis=0)
         dtype = np.float32
         if supports(normaliser, ChoosesPrecision):
             dtype = normaliser.dtype(name, moments)

@@ -11,8 +11,10 @@ from typing import Any, Protocol
 
 from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.data.abilities.transform_abilities import supports as supports
+from workflow.data.constraints import Bounds, Sums
 from workflow.data.plugins import Call, parameters_of
 from workflow.data.protocols import Transform
+from workflow.data.scaling import ScalingSpec
 from workflow.data.types import Array, Frame
 
 DEFAULT_CLOUD = "particles"
@@ -178,6 +180,25 @@ class ModelAttributes:
         channels = getattr(self._model, "conserved", None)
         is_setting = isinstance(channels, list | tuple) and all(type(i) is int for i in channels)
         return tuple(channels or ()) if is_setting else None
+
+    @property
+    def bounds(self) -> Bounds:
+        """See `Supervised`. A user's model may mean something else by that name."""
+        return self._model.bounds if self._has_constraints else ()
+
+    @property
+    def sums(self) -> Sums:
+        """Likewise."""
+        return self._model.sums if self._has_constraints else ()
+
+    @property
+    def scaling(self) -> ScalingSpec:
+        """Likewise."""
+        return self._model.scaling if self._has_constraints else ()
+
+    @property
+    def _has_constraints(self) -> bool:
+        return hasattr(self._model, "unconstrained")
 
     @property
     def init_strict(self) -> bool:

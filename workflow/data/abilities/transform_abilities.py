@@ -15,6 +15,7 @@ import numpy as np
 
 from workflow.data.arrays.ranges import RangeSampling
 from workflow.data.protocols import Normaliser, Transform
+from workflow.data.scaling import PowerLaw, Scaling
 from workflow.data.types import Array, Box, Dropped, Frame
 
 if TYPE_CHECKING:
@@ -254,6 +255,36 @@ class NormalisesByChannel(Normaliser, Protocol):
 class HasScale(Normaliser, Protocol):
     def scale(self, name: str, stacked: Array, moments: Mapping[str, Array]) -> tuple[Array, Array]:
         """Return the mean and std that normalise an array, shaped to broadcast against it."""
+
+
+class Compresses(Normaliser, Protocol):
+    @property
+    def compresses(self) -> bool:
+        """Whether it has a `power_law` for any array."""
+
+
+class HasPowerLaw(Normaliser, Protocol):
+    def power_law(self, name: str, stacked: Array, moments: Mapping[str, Array]) -> PowerLaw | None:
+        """Return what it applies to an array before its `scale`, if anything."""
+
+
+def compresses(normaliser: object) -> bool:
+    """See `Compresses`."""
+    return supports(normaliser, Compresses) and normaliser.compresses
+
+
+def power_law_of(
+    normaliser: object, name: str, stacked: Array, moments: Mapping[str, Array]
+) -> PowerLaw | None:
+    """See `HasPowerLaw`."""
+    if not supports(normaliser, HasPowerLaw):
+        return None
+    return normaliser.power_law(name, stacked, moments)
+
+
+class DescribesChannels(Normaliser, Protocol):
+    def complete_scaling(self, name: str, moments: Mapping[str, Array]) -> Scaling:
+        """Return how it scales each channel of an array."""
 
 
 class MergesStacked(Normaliser, Protocol):

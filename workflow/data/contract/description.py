@@ -13,7 +13,7 @@ from workflow.data.types import Dimension
 from workflow.errors import CheckpointError
 from workflow.migrations.contracts import current_contract
 
-KEY, VERSION = "contract", 4
+KEY, VERSION = "contract", 5
 MAX_FILL_VALUES = 8
 Interval = tuple[int, float]  # iterations and seconds
 Region = tuple[tuple[float, float], ...]
@@ -61,6 +61,7 @@ class DataContract:
     Attributes:
         arrays: Those of a sample, for one model step.
         components: Those that the arrays are made from, by path.
+        factors: Those of the components from the simulation's own units to SI.
         dimensions: Of each field among them, by record.
         fixed_spacing: Whether the model is known to hold only for their spacing.
         date: From which times count, if they are dates.
@@ -82,6 +83,7 @@ class DataContract:
 
     arrays: Mapping[str, ArrayMeaning] = field(default_factory=dict)
     components: Mapping[str, Quantity] = field(default_factory=dict)
+    factors: Mapping[str, float] = field(default_factory=dict, compare=False)
     dimensions: Mapping[str, tuple[Dimension, ...]] = field(default_factory=dict)
     fixed_spacing: bool = False
     date: str = ""
@@ -107,6 +109,7 @@ class DataContract:
         return replace(
             DataContract(**known),
             components={**other.components, **self.components},
+            factors={**other.factors, **self.factors},
             dimensions={**other.dimensions, **self.dimensions},
             # A longer interval may have spanned a lost output.
             interval=min(filter(None, (self.interval, other.interval)), default=None),

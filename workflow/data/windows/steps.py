@@ -23,6 +23,7 @@ TARGET = "target"
 POSITIONS = "positions"
 EDGES = "edges"
 MESH = (POSITIONS, EDGES)
+BEFORE, AFTER = "before", "after"  # the species of a table; see `transforms.tables`
 PRESCRIBED = "prescribed"  # boundary values, which `transforms.graph:Graph` makes for `given`
 
 

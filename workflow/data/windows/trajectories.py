@@ -35,6 +35,7 @@ class Spacing:
         apart: Each sample is a trajectory of its own, as a random patch is.
         unforced: The inputs between two samples are known, because only the time changes.
         prescribed_mesh: The motion of a mesh is known in advance.
+        is_table: The cells are rows, and their step is only one part of the simulation's.
     """
 
     step: ModelStep | None = None
@@ -43,6 +44,7 @@ class Spacing:
     apart: bool = False
     unforced: bool = False
     prescribed_mesh: bool = False
+    is_table: bool = False
 
 
 class PlacedStep(NamedTuple):

@@ -26,6 +26,9 @@ FREE_FIELDS = {
         "segment",
         "conserved",
         "cell_sizes",
+        "bounds",
+        "sums",
+        "scaling",  # a copy of the normaliser's, which is fixed
     ),
 }
 EVERY = "validation.every"

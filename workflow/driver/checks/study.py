@@ -140,8 +140,8 @@ def _check_inputs(plan: Plan, ensemble: EnsembleConfig) -> None:
     if unused := [name for name in varied if name not in taken]:
         lists = (axis for name, axis in axes if name in unused and isinstance(axis, list))
         log.warning(
-            "The members differ in %s, but the model never gets %s. Unless its input fields show "
-            "the difference, pass the numbers to it with transforms.fields:Parameters.%s",
+            "The members differ in %s, but the model never gets %s. That is right for what only "
+            "sets the initial state. Pass any other to it with transforms.fields:Parameters.%s",
             ", ".join(unused),
             "these parameters" if unused[1:] else "this parameter",
             advice_on_commas([value for axis in lists for value in axis]),

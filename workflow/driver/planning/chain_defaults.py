@@ -8,6 +8,7 @@ from typing import Any
 
 from transforms.augmentation import Augmenter
 from transforms.fields import autoregressive_stage
+from transforms.tables import has_table, input_frames
 from workflow.config.loader import Config
 from workflow.data import plugins
 from workflow.data.abilities import ragged
@@ -24,12 +25,13 @@ from workflow.data.arrays.stored import LARGE_BYTES
 from workflow.data.protocols import Normaliser, Transform
 from workflow.data.windows import TimeWindows
 from workflow.driver.planning.adapters import build_augmentation
-from workflow.driver.planning.pretrained import with_fields
+from workflow.driver.planning.pretrained import with_fields, with_scaling
 from workflow.driver.planning.source_schema import SourceSchema
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 
 SMALL_PREFETCH = 32  # iterations
+OF_TABLES = "noise", "relative_noise", "bounds", "sums", "predict_change"
 
 
 def with_chain_defaults(config: Config, chain: Sequence[Transform]) -> Config:
@@ -97,7 +99,8 @@ def build_model(config: Config, chain: Sequence[Transform]) -> Any:
     Raises:
         ConfigError: Its options need another chain.
     """
-    return _with_frames(plugins.build(config.learners.model, "learners.model"), chain)
+    model = _with_frames(plugins.build(config.learners.model, "learners.model"), chain)
+    return with_scaling(model, (config.transforms.normaliser or {}).get("scaling"))
 
 
 def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
@@ -118,13 +121,18 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
         "free_rollout",
         "damping",
         "conserved",
+        "bounds",
+        "sums",
         "predict_change",
         "pushforward",
         "segment",
         "memory",
     )
     used = [name for name in options if fields.get(name)]
-    if used and window is None:
+    if has_table(chain):
+        for name in (name for name in used if name not in OF_TABLES):
+            raise ConfigError(f"learners.model.{name} needs outputs in time, and not a Table.")
+    elif used and window is None:
         raise ConfigError(
             f"learners.model.{used[0]} needs the frames of transforms.fields:NextStep, and no "
             "later transform that changes what they mean."
@@ -138,7 +146,7 @@ def _with_frames(model: Any, chain: Sequence[Transform]) -> Any:
             f"learners.model.memory of {fields['memory']} needs NextStep with a history of at "
             f"least {fields['memory'] + 2}. A shorter one is better passed as it is."
         )
-    frames = window.history if window and (used or window.unrolls) else 0
+    frames = input_frames(chain) if used or (window and window.unrolls) else 0
     if fields.get("predict_change"):
         traits = ModelAttributes(model).traits
         may_be_wrapped = traits.adds_input and traits.reach is None
@@ -159,10 +167,11 @@ def check_rollouts(
         return
     what = "unroll, memory, noise and predict_change"
     history = normaliser.history if supports(normaliser, SharesScale) else 0
-    if normaliser is not None and history != windows.history:
+    frames = windows.history or input_frames(chain)
+    if normaliser is not None and history != frames:
         raise ConfigError(
             f"transforms.normaliser: {what} need one scale for input and target. Remove the key, "
-            f"or use ChannelNormaliser with history: {windows.history}."
+            f"or use ChannelNormaliser with history: {frames}."
         )
     if ModelAttributes(model).conserved and chains.has_mesh(chain):
         raise ConfigError("learners.model.conserved needs a grid, whose cells have one size.")

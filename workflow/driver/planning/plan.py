@@ -318,6 +318,8 @@ def _plan(config: Config) -> Plan:
     _check_training(config, schema)
     _check_arrays(model, chain)
     check_named(config.validation.baselines, chains.output_shapes(chain), model)
+    for use in config.validation.quantities:
+        plugins.load(use, "validation.quantities")
     check_rollouts(config, model, normaliser, chain)
     sampler = build_sampler(config, model, normaliser, chain)
     learner = plugins.load(config.learners.use, "learners.use")

@@ -10,6 +10,7 @@ from typing import Any
 
 from workflow.data import plugins
 from workflow.data.abilities.model_abilities import ModelAttributes, supports
+from workflow.data.constraints import check_scaling
 from workflow.data.contract import DataContract, channel_differences, differences
 from workflow.data.types import Array
 from workflow.data.windows.steps import INPUT, MESH, TARGET
@@ -57,6 +58,10 @@ def adapt_to_pretrained(model: Any, normaliser: Any) -> Pretrained:
         wants_them = ModelAttributes(model).init_strict if asked is None else asked
         if fixed and wants_them and getattr(normaliser, "fixed", None) == {}:
             normaliser = dataclasses.replace(normaliser, fixed=fixed)
+        scaling = (source["normaliser"] or {}).get("scaling")
+        if scaling and wants_them and hasattr(normaliser, "scaling"):
+            normaliser = dataclasses.replace(normaliser, scaling=scaling)
+            model = with_scaling(model, scaling)
     elif path and asked is None:
         _warn_of_other_function(model, normaliser)
     keeps = asked
@@ -106,7 +111,7 @@ def _can_keep(source: Mapping[str, Any], normaliser: Any) -> bool:
     why = "cannot be frozen"
     if normaliser is None or hasattr(normaliser, "freeze_after"):
         own = plugins.spec(normaliser) if normaliser else {}
-        theirs = {"raw": [], "fixed": {}, **theirs}  # earlier releases lack them
+        theirs = {"raw": [], "fixed": {}, "scaling": {}, **theirs}  # earlier releases lack them
         keys = sorted({"use", *theirs.keys() & own.keys()} - {"freeze_after", "floor"})
         other = next((key for key in keys if theirs.get(key) != own.get(key)), None)
         if other is None:
@@ -128,6 +133,20 @@ def with_fields(model: Any, **values: Any) -> Any:
     if "model" in names:
         changes["model"] = with_fields(vars(model)["model"], **values)
     return dataclasses.replace(model, **changes) if changes else model
+
+
+def with_scaling(model: Any, scaling: Any) -> Any:
+    """Tell a model that has constraints the normaliser's `scaling` of its target.
+
+    Raises:
+        ConfigError: That lacks a channel which the constraints need.
+    """
+    attributes = ModelAttributes(model)
+    if not (attributes.bounds or attributes.sums or attributes.conserved):
+        return model
+    of_target = tuple(scaling.get(TARGET) or ()) if isinstance(scaling, Mapping) else ()
+    check_scaling(attributes.bounds, attributes.sums, of_target)
+    return with_fields(model, scaling=of_target)
 
 
 class PretrainedCheck:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from transforms.fields import Crop, NextStep, Parameters, Patch
+from transforms.tables import has_table
 from workflow.data.abilities import transform_abilities as abilities
 from workflow.data.abilities.model_abilities import given_fields
 from workflow.data.abilities.transform_abilities import (
@@ -91,6 +92,8 @@ def sample_spacing(
     augments: bool = False,
 ) -> Spacing:
     """Return how a chain's samples follow each other. `augments` is for `replay.augment`."""
+    if has_table(chain):
+        return Spacing(history=1, apart=True, is_table=True)
     if windows is None:
         return Spacing()
     return Spacing(

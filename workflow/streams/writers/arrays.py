@@ -63,6 +63,7 @@ class Writer:
         path: A live stream (.sst) or a file (.bp5), which is replaced if it exists. A member of an
             ensemble can omit it.
         spacing: Cell size [m]: one number, or one per axis in the order of the arrays' axes.
+            With `()` there is no grid, and the fields are numbers and vectors.
         origin: Lower corner of the grid [m], in the same form.
         dt: Time per step [s].
         units: By record, such as "u" or "e/momentum": a text ("km/s", "eV"), a factor that converts
@@ -134,7 +135,8 @@ class Writer:
             fields: Arrays of shape (x,), (y, x) or (z, y, x). The largest defines the grid, and
                 others, such as sensors, may have any shape. A vector field is a dict or tuple of
                 components. An array (components, *grid) also works if another field or `spacing`
-                shows how many axes the grid has.
+                shows how many axes the grid has. The dicts "before" and "after" are a table of
+                states, with arrays (rows,) or (rows, columns) and any number of rows.
             time: Simulation time [s]; by default `step * dt`.
             particles: Records by species, such as {"e": {"position": x, "mass": m}}. A record has
                 shape (n,) or (n, components), or is a dict of components or a number.

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from workflow.streams.array_frames import FrameBuilder, flatten
+from workflow.streams.array_frames import FrameBuilder, flatten, is_table
 from workflow.streams.openpmd.bursts import Follower
 from workflow.streams.openpmd.labels import LABEL, encode_label
 from workflow.streams.openpmd.layout import build_layout, in_steps, without_patches
@@ -55,7 +55,7 @@ class LayoutBuilder:
         layout = build_layout(series, [frame], "variable_based", last=last and last.layout)
         form = [(name, variable.shape) for name, variable in layout.variables.items()]
         self._built = _Described(replace(layout, variables={}), form, series.dt_s)
-        return without_patches(layout) if particles else layout
+        return without_patches(layout) if particles or is_table(fields) else layout
 
     def note_written(self, step: int) -> None:
         """Note that the last layout was not refused."""

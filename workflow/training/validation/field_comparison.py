@@ -79,7 +79,9 @@ class Regression(Comparison):
         found = {way: defaultdict[str, list[Array]](list) for way in ways}  # by sample and channel
         relative = next(iter(found.values()))
         uniform = defaultdict[str, list[Array]](list)  # each sample's means by channel
-        floors = SpreadFloors()
+        floors = SpreadFloors(
+            self.normalisation.scales(self.target), is_table=self.frames > self.history
+        )
         for index, (arrays, drawn) in enumerate(self._predictions(method, draws)):
             box, truth = self.boxes[index], without_rim(arrays[self.target], arrays.get(RIM))
             estimates = estimates_of(arrays, self.target, self.named, with_input=not self.frames)

@@ -16,6 +16,7 @@ from workflow.data.windows.trajectories import Spacing, place_of
 from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.cost import StepCost
 from workflow.scoring.doubts import Doubt
+from workflow.scoring.quantities import Quantities
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import COMPARED
 from workflow.scoring.symptoms import Symptom
@@ -40,6 +41,7 @@ class RolloutMonitor:
         spacing: Returns how the samples follow each other, as far as the stream has shown it.
         extremes: Returns the lowest and highest value of each channel in the stream, if known.
         channels: Returns their names.
+        quantities: Returns the user's.
         traits: Returns those of the network.
         verdict, symptoms, unused, cost: The latest ones; see `RolloutResult`.
     """
@@ -57,6 +59,7 @@ class RolloutMonitor:
         self.spacing: Callable[[], Spacing] = lambda: Spacing(history=history)
         self.extremes: Callable[[], Array | None] = lambda: None
         self.channels: Callable[[], Sequence[str]] = tuple
+        self.quantities: Callable[[], Quantities | None] = lambda: None
         self.symptoms: frozenset[Symptom] = frozenset()
         self.verdict: RolloutVerdict | None = None
         self.unused: Sequence[str] = ()
@@ -80,6 +83,7 @@ class RolloutMonitor:
         first = samples[0]
         self._has_parts = _is_part(first, spacing) and not with_halos
         surveyed = min(SURVEY_SAMPLES, SURVEY_BYTES // max(1, first.arrays[INPUT].nbytes))
+        has_grid = POSITIONS not in first.arrays and not spacing.is_table
         return RolloutRequest(
             samples=samples if is_final else _of_few_places(samples, spacing),
             is_final=is_final,
@@ -88,10 +92,11 @@ class RolloutMonitor:
             spacing=spacing,
             normalisation=preview.normalisation,
             weights=weights,
-            declarations=Declarations() if POSITIONS in first.arrays else self._declarations,
+            declarations=self._declarations if has_grid else Declarations(),
             preview=preview,
             work=work,
             channels=self.channels(),
+            quantities=self.quantities(),
             model_inputs=self._model_inputs,
         )
 

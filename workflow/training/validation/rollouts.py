@@ -27,6 +27,7 @@ from workflow.scoring.cell_weights import CellWeights
 from workflow.scoring.cost import StepCost, StepTimer, whole_grid
 from workflow.scoring.domain import Change
 from workflow.scoring.member_scores import Origin
+from workflow.scoring.quantities import Quantities
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import (
     COMPARED,
@@ -88,6 +89,7 @@ class RolloutRequest(Deferred):
         extremes: The lowest and highest value of each channel in the stream, if they are known.
         preview: Draws the pictures.
         channels: Their names.
+        quantities: The user's.
         model_inputs: The arrays that the model reads.
         traits: Those of the network, if the samples are whole outputs of a large grid.
         work: The budget; see `workflow.training.validation.work_budget`.
@@ -107,6 +109,7 @@ class RolloutRequest(Deferred):
     preview: FieldPreview
     work: float
     channels: Sequence[str] = ()
+    quantities: Quantities | None = None
     model_inputs: Collection[str] = ()
     traits: NetworkTraits | None = None
     long_work: float = 0.0
@@ -234,6 +237,9 @@ class _Rollouts:
             apart=spacing.apart,
             model_inputs=request.model_inputs,
             is_large=request.traits is not None,
+            is_table=spacing.is_table,
+            scales=request.normalisation.scales(TARGET),
+            quantities=request.quantities,
         )
 
     def _follow(
@@ -281,9 +287,11 @@ class _Rollouts:
         if self._shown is None or rank > self._shown[0]:
             self._shown = rank, scored, origin
 
-    def cost(self) -> StepCost:
+    def cost(self) -> StepCost | None:
         """Return the time of a step. The driver knows the device and the simulation."""
         first, spacing = self._request.samples[0], self._request.spacing
+        if spacing.is_table:  # the simulation's time is not that of this step alone
+            return None
         own = first.arrays[INPUT].shape[1:]
         grid = whole_grid(first.box, own, is_patch=spacing.apart)
         return StepCost(grid=grid, outputs=spacing.stride, model=self._timer.result(grid))

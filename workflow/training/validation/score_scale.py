@@ -23,6 +23,7 @@ from workflow.data.abilities.transform_abilities import (
     HasScale,
     MeasuresScores,
     SharesScale,
+    compresses,
     supports,
 )
 from workflow.data.arrays import stored
@@ -63,7 +64,8 @@ class ScoreScale:
         attributes = ModelAttributes(model)
         self._name = attributes.declared_target or attributes.declared_cloud
         self._reference: HasScale | None = None
-        if converts and supports(normaliser, MeasuresScores) and is_affine(type(normaliser)):
+        is_linear = is_affine(type(normaliser)) and not compresses(normaliser)
+        if converts and supports(normaliser, MeasuresScores) and is_linear:
             self._reference = normaliser.for_scores()
         self._known: dict[int, tuple[Sample, _Measured | None]] = {}  # by the sample's identity
         self._windows: dict[tuple[int, ...], _Measured | None] = {}

@@ -21,6 +21,7 @@ from workflow.data.protocols import Normaliser
 from workflow.data.recipes import Deferred, LazyWindows, RawSamples
 from workflow.data.types import Array
 from workflow.data.windows.steps import single_step
+from workflow.scoring.channel_errors import ChannelScales
 from workflow.scoring.score_units import Scoring, ValidationArrays
 from workflow.scoring.scores import EVALUATION_SAMPLES
 
@@ -49,6 +50,10 @@ class Normalisation:
         if self.normaliser is None:
             return values
         return self.normaliser.denormalise(name, values, self.moments)
+
+    def scales(self, name: str) -> ChannelScales | None:
+        """Return how the channels of an array vary in the training data."""
+        return ChannelScales.of(self.normaliser, self.moments, name)
 
     def gather(self, samples: Sequence[Arrays], history: int, step: int = -1) -> dict[str, Array]:
         """Fetch, stack and normalise one model step of each sample; see `single_step`."""

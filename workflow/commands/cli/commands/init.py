@@ -59,7 +59,8 @@ def add_commands(add: AddCommand) -> None:
             type=_names,
             metavar="AXES",
             help="the axes of the largest array of a SOURCE that is not openPMD, as in time,y,x; "
-            "for VTK files, whether each is a time or a trajectory (a design of its own)",
+            "for VTK files, whether each is a time or a trajectory (a design of its own); "
+            "for the vectors of a generator, x or component",
         )
     add("schema", _schema, "")
 
@@ -99,10 +100,14 @@ def _suggest(options: argparse.Namespace) -> str:
         return suggest_inversion_config(first, second, species)
     if not names_function(paths[0]):
         text = suggest_config(take_inventory(paths[0], axes, options.prescribed), species, stride)
-    elif axes:
-        raise ConfigError("The fields of a generator are (x,), (y, x) or (z, y, x). Remove --axes.")
+    elif axes not in (None, ["x"], ["component"]):
+        raise ConfigError(
+            "The fields of a generator are (x,), (y, x) or (z, y, x). Remove --axes, or let it say "
+            "whether a vector is along x or lists components."
+        )
     else:
-        with sampled(str(paths[0]), options.prescribed) as source:
+        has_grid = None if axes is None else axes == ["x"]
+        with sampled(str(paths[0]), options.prescribed, has_grid) as source:
             text = suggest_config(source, species, stride)
     for line in text.splitlines():
         if line.startswith(TRIED) and not sys.stdout.isatty():  # else the user sees the comment

@@ -1,0 +1,72 @@
+"""A network that treats each cell of a grid, or each row of a table, on its own."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor, nn
+
+from workflow.data.abilities.network_traits import NetworkTraits
+from workflow.errors import ConfigError
+
+LEARNING_RATE = 0.02
+
+
+class CellNet(nn.Module):
+    """Predict a local step as the latest state plus a correction, with gated linear layers.
+
+    The correction starts at zero.
+
+    Args:
+        channels: Channels of one state, and of the output.
+        history: States at the start of the input. With 0, nothing is added to the correction.
+        extra_channels: Input channels after the states, such as parameters.
+        width: Features of each cell.
+        layers: The number of gated layers.
+
+    Attributes:
+        adds_input: If False, the output is only the correction.
+    """
+
+    def __init__(
+        self,
+        channels: int,
+        *,
+        history: int = 1,
+        extra_channels: int = 0,
+        width: int = 64,
+        layers: int = 3,
+    ) -> None:
+        super().__init__()
+        self._inputs = history * channels + extra_channels
+        if min(channels, self._inputs, width, layers) < 1 or min(history, extra_channels) < 0:
+            raise ConfigError(
+                "CellNet needs an input channel, channels, width and layers of at least 1, and no "
+                "negative history or extra_channels."
+            )
+        self._latest = slice((history - 1) * channels, history * channels)
+        self.adds_input = history > 0
+        self.first = nn.Linear(self._inputs, 2 * width)
+        self.layers = nn.ModuleList(nn.Linear(width, 2 * width) for _ in range(layers - 1))
+        self.last = nn.Linear(width, channels)
+        for parameter in self.last.parameters():
+            nn.init.zeros_(parameter)
+
+    @property
+    def traits(self) -> NetworkTraits:
+        is_own = type(self).forward is CellNet.forward  # a subclass may see further
+        return NetworkTraits(
+            adds_input=self.adds_input, learning_rate=LEARNING_RATE, reach=0 if is_own else None
+        )
+
+    def forward(self, fields: Tensor) -> Tensor:
+        """Map (batch, input channels, *grid) to (batch, channels, *grid)."""
+        if fields.ndim < 2 or fields.shape[1] != self._inputs:
+            raise ConfigError(
+                f"CellNet expects {self._inputs} input channels, but a sample has shape "
+                f"{tuple(fields.shape[1:])}. Set channels, history and extra_channels to match."
+            )
+        features = nn.functional.glu(self.first(torch.movedim(fields, 1, -1).contiguous()))
+        for layer in self.layers:
+            features = features + nn.functional.glu(layer(features))
+        correction = torch.movedim(self.last(features), -1, 1)
+        return fields[:, self._latest] + correction if self.adds_input else correction
