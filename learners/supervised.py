@@ -71,7 +71,6 @@ log = logging.getLogger(__name__)
 LOSS = "billow_loss"  # attribute of the network that holds the loss
 FINDINGS = "billow_loss_findings"  # and what is known of it
 FREE_WEIGHT = 0.5  # of the loss of a free rollout
-CORRECTION_WEIGHT = 0.25  # of the size of what the constraints have to correct
 MEAN_ERRORS = (nn.functional.mse_loss, nn.functional.l1_loss)
 LOGITS = re.compile(r"logits|[:.]cross_?entropy|[:.]nll_?loss", re.I)
 
@@ -582,17 +581,17 @@ class Supervised:
         self, network: nn.Module, rollout: TrainingRollout, trained: range, *, training: bool
     ) -> Iterator[Mapping[str, Tensor]]:
         """Yield the terms of each trained step, once the rollout has advanced beyond it."""
+        model = self._only_bounded if training else self
         for step in range(trained.stop):
             now = rollout.arrays(step)
             target = now[TARGET]
             latest = rollout.latest_frame().detach()
             if step not in trained:
-                output = infer(partial(self.predict, network, now))[TARGET].detach()
+                output = infer(partial(model.predict, network, now))[TARGET].detach()
                 output, _ = self._scored(now, output)
             else:
                 keywords = self._loss_keywords(now, training=training)
-                output, correction = self._corrected_step(network, now, latest, training=training)
-                output, valid = self._scored(now, output)
+                output, valid = self._scored(now, model.predict(network, now)[TARGET])
                 of_change = None
                 if self.predict_change and not self.needs_context:
                     of_change = partial(self._change_terms, network, now, output, latest, valid)
@@ -601,34 +600,30 @@ class Supervised:
                 else:
                     compared = _on_seeds(now, output, target, valid)
                     terms = self._terms(network, *compared, keywords, of_change)
-                terms = _with_gradient_of(terms, CORRECTION_WEIGHT, correction)
             if step + 1 < trained.stop:
                 self._check_shape(output, target)
+                if model is not self:
+                    output, _ = self._scored(now, self._corrected(now, output, latest))
                 rollout.advance(output)
             if step in trained:
                 yield checked_terms(terms)
 
-    def _corrected_step(
-        self, network: nn.Module, arrays: Mapping[str, Tensor], latest: Tensor, *, training: bool
-    ) -> tuple[Tensor, Tensor | None]:
-        """Return a prediction, and how much its sums and integrals were corrected.
-
-        No loss sees that part of the network's output, which could otherwise grow without limit.
-        """
-        if not (training and self.keeping.corrects_in_units):
-            return self.predict(network, arrays)[TARGET], None
-        own = self._only_bounded.predict(network, arrays)[TARGET]
-        valid = arrays.get(TARGET + VALID)
-        keeping = self.keeping.in_cells if RIM in arrays else self.keeping
-        output = latest + self._allowed(keeping, own - latest, latest, valid, arrays)
-        scale = change_scale(network, own) if self.predict_change else 1.0
-        return output, RootMeanSquareError(per_cell=True)(
-            own / scale, output.detach() / scale, valid
-        )
-
     @cached_property
     def _only_bounded(self) -> Supervised:
+        """The model whose output a training loss gets.
+
+        A loss after the correction of sums and integrals could not see what that removes, which
+        would then grow without limit.
+        """
+        if not self.keeping.corrects_in_units:
+            return self
         return replace(self.unconstrained(), bounds=self.bounds)
+
+    def _corrected(self, arrays: Mapping[str, Tensor], output: Tensor, latest: Tensor) -> Tensor:
+        """Let the output of `_only_bounded` keep everything, before it becomes an input."""
+        keeping = self.keeping.in_cells if RIM in arrays else self.keeping
+        valid = arrays.get(TARGET + VALID)
+        return latest + self._allowed(keeping, output - latest, latest, valid, arrays)
 
     def _change_terms(
         self,

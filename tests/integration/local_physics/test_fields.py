@@ -57,10 +57,12 @@ def test_a_rollout_keeps_everything(study):
     assert abs(future[:, 0] - STATES[:20:5]).max() > 1e-3
 
 
-@pytest.mark.parametrize("suffix", ["safetensors", "onnx", "pt"])
-def test_every_export_has_the_scaling_and_the_constraints(study, suffix):
+@pytest.mark.parametrize(
+    ("kind", "suffix"), [("safetensors", "safetensors"), ("onnx", "onnx"), ("torchscript", "pt")]
+)
+def test_every_export_has_the_scaling_and_the_constraints(study, kind, suffix):
     folder, _, model = study
-    billow.export(folder / "run", f"model.{suffix}", allow_failing=True)
+    billow.export(folder / "run", f"model.{suffix}", format=kind, allow_failing=True)
     states = STATES.astype(np.float32)
     if suffix == "pt":
         later = torch.jit.load("model.pt")(torch.tensor(states)).detach().numpy()
@@ -164,6 +166,7 @@ def test_a_run_resumes_without_a_constraint_and_a_new_one_keeps_its_scaling(stud
 
 
 def in_physical_units(output, target, context):
+    import traceback; traceback.print_stack(limit=25)
     physical = context.physical(target)
     assert physical[:, 1].min() > -1e-12
     torch.testing.assert_close(physical[:, :3].sum(dim=1), torch.ones_like(physical[:, 0]))

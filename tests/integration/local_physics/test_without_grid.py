@@ -8,6 +8,7 @@ import yaml
 
 import billow
 from tests.integration.local_physics import kit
+from workflow.commands.cli.app import main
 
 pytestmark = pytest.mark.medium
 
@@ -60,9 +61,9 @@ def test_a_live_table_trains_two_learners_on_ray(capsys):
     settings = "source.contact=live.sst", "learners.count=2", "limits.steps_after_end=20"
     threading.Thread(target=write_tables, args=("live.sst", [3, 4]), daemon=True).start()
     summary = billow.run("study.yaml", *settings, out="run").summary
-    assert (summary["status"], summary["iterations_seen"]) == ("ended", 48)
+    assert (summary["status"], summary["frames_seen"]) == ("ended", 48)
     assert billow.load_model("run")(next(kit.table(5))["before"])["Y"].shape[1] == 3
-    billow.infer("run", "sample.bp5", out="predicted.zarr")
+    assert main(["infer", "run", "--on", "sample.bp5", "--out", "predicted.zarr", "--inline"]) == 0
 
 
 @pytest.mark.parametrize(
