@@ -27,6 +27,7 @@ from workflow.state.journal import read_journal, run_file
 
 TUTORIAL = DOCS / "tutorial.md"
 RUNNABLE = ("sh", "python")
+COPIED = re.compile(r"\(\.\./examples/(\w+\.py)\)[^.]*\. Copy it into your folder")
 PLAIN_COMMAND = re.compile(r"(billow|python) [^&|<>;$]+")
 
 # The generated config reference only illustrates syntax; its command is parsed, not run.
@@ -68,6 +69,8 @@ def follow(page, folder, programs, **variables):
     path = os.pathsep.join([str(programs), os.environ["PATH"]])
     options = {"cwd": folder, "env": {**clean_environment(), "PATH": path, **variables}}
     printed = []
+    for example in COPIED.findall(page.read_text(encoding="utf-8")):
+        shutil.copy(ROOT / "examples" / example, folder)
     for language, code in followed_blocks(page):
         if file := file_name(code):
             (folder / file).write_text(code)

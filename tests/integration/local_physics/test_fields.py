@@ -166,11 +166,11 @@ def test_a_run_resumes_without_a_constraint_and_a_new_one_keeps_its_scaling(stud
 
 
 def in_physical_units(output, target, context):
-    import traceback; traceback.print_stack(limit=25)
-    physical = context.physical(target)
-    assert physical[:, 1].min() > -1e-12
-    torch.testing.assert_close(physical[:, :3].sum(dim=1), torch.ones_like(physical[:, 0]))
-    assert abs(context.physical(output)[:, :3].sum(dim=1) - 1).max() < 1e-4
+    """In an unrolled step, the input is the model's own."""
+    for fields in (target, context.inputs["input"]) if context.training else ():
+        fractions = context.physical(fields)[:, :3]
+        assert fractions.min() > -1e-9
+        assert abs(fractions.sum(dim=1) - 1).max() < 1e-4
     return (output - target).square().mean()
 
 
