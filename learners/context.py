@@ -211,7 +211,7 @@ class LossContext:
             )
         scaled = tensor * std + mean
         if LAW + name in self._arrays:
-            return PowerLaw(*self._arrays[LAW + name][0]).expand(scaled.double()).type_as(scaled)
+            scaled = PowerLaw(*self._arrays[LAW + name][0]).expand(scaled.double()).type_as(scaled)
         return scaled
 
     def _known(self, name: str, otherwise: str) -> Tensor:

@@ -11,7 +11,7 @@ import torch
 from learners.inference.parameters import ParameterInputs, device_of
 from learners.inference.rollout import input_frames
 from workflow.data.contract import DataContract
-from workflow.data.contract.named_fields import NamedFields, Record
+from workflow.data.named_fields import NamedFields, Record
 from workflow.data.windows.rollout import library_of
 from workflow.data.windows.steps import INPUT, TARGET
 from workflow.errors import DataError
@@ -91,7 +91,7 @@ class NamedCall:
         steps = output.shape[1 : output.ndim - 1 - self._targets.axes]
         rows = output.shape[-1:] if self._targets.is_table else ()
         output = output.reshape(*(() if rows else leading), *output.shape[1:])
-        fields = {}
+        fields: dict[str, Any] = {}
         for record, values in zip(
             self._targets.records, self._targets.split(output).values(), strict=True
         ):
@@ -157,7 +157,7 @@ def _as_values(given: Any) -> Any:
     if library_of(given) is not np:
         return given
     if np.ma.isMaskedArray(given):
-        return given.astype(np.result_type(given, np.float32)).filled(np.nan)
+        return np.ma.filled(given.astype(np.result_type(given, np.float32)), np.nan)
     return np.asarray(given)
 
 

@@ -12,7 +12,7 @@ import numpy as np
 
 from workflow.data import plugins
 from workflow.data.contract import DataContract
-from workflow.data.contract.named_fields import NamedFields
+from workflow.data.named_fields import NamedFields
 from workflow.data.types import Array
 from workflow.data.windows.steps import TARGET
 from workflow.scoring.scores import counted
@@ -88,8 +88,9 @@ class QuantityWatch:
         """Take the states (channels, *grid) after some steps from a start."""
         if self._quantities is not None:
             series = self._running.setdefault(rollout, _Series([0], [start], [start]))
-            for listed, value in zip(series, (steps, model, solver), strict=True):
-                listed.append(value)
+            series.steps.append(steps)
+            series.model.append(model)
+            series.solver.append(solver)
 
     def end(self, rollout: Hashable) -> None:
         """Apply the functions to a rollout."""

@@ -259,7 +259,7 @@ def _meshes(fields: Any, axes: int | None) -> dict[str, Array]:
 
 
 def _single_cell(fields: Any) -> dict[str, Array]:
-    cell = {}
+    cell: dict[str, Array] = {}
     for name, array in flatten({} if fields is None else fields, "fields").items():
         if array.ndim + name.count("/") > 1 or not array.size:
             raise DataError(
@@ -279,7 +279,7 @@ def is_table(fields: Any) -> TypeGuard[Mapping[str, Any]]:
 
 def _table(half: str, columns: Mapping[str, Any]) -> dict[str, Array]:
     """Give each column of an array (rows, columns) a name."""
-    table = {}
+    table: dict[str, Array] = {}
     for name, array in flatten(columns, half).items():
         if array.ndim + name.count("/") > 2:
             raise DataError(

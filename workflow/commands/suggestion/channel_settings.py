@@ -67,12 +67,12 @@ class _Values:
     """The valid values of one channel."""
 
     def __init__(self, steps: Sequence[Step], channel: int, *, are_rows: bool) -> None:
-        self.before, self.after = (
-            np.concatenate([step[end][channel] for step in steps]) for end in (0, 1)
-        )
+        ends = [step.before[channel] for step in steps], [step.after[channel] for step in steps]
+        self.before, self.after = map(np.concatenate, ends)
         both = np.concatenate([self.before, self.after])
         self.all = both[np.isfinite(both)]
-        self.low, self.high = (self.all.min(), self.all.max()) if self.all.size else (0.0, 0.0)
+        self.low = float(self.all.min()) if self.all.size else 0.0
+        self.high = float(self.all.max()) if self.all.size else 0.0
         self.has_one_sign = self.high > 0 and self.low >= -SOLVER_ERROR * self.high
         self.magnitudes = abs(self.all[self.all != 0])
         self._simulations = np.concatenate(
@@ -80,7 +80,6 @@ class _Values:
         )
         self._peaks = [abs(self.before), abs(self.after)]  # of each state at both ends of its step
         if not are_rows:
-            ends = ([step[end][channel] for step in steps] for end in (0, 1))
             self._peaks = [np.array([np.fmax.reduce(abs(one)) for one in end]) for end in ends]
 
     def span_in_time(self) -> tuple[float, float]:
@@ -90,11 +89,11 @@ class _Values:
         peaks = peaks[peaks > 0]
         if not peaks.size:
             return 0.0, 0.0
-        least = np.quantile(peaks, RARE, method="lower")
+        least = float(np.quantile(peaks, RARE, method="lower"))
         decades = math.log10(peaks.max() / least)
         visited = len(np.unique(np.floor(np.log10(peaks[peaks >= least]))))
         grows = (after > before)[(before > 0) & (before < 1e-2 * peaks.max())]
-        needed = GROWING if grows.size and grows.mean() > 0.25 else FADING
+        needed: float = GROWING if grows.size and grows.mean() > 0.25 else FADING
         if not self.has_one_sign:
             needed = SIGNED if needed == GROWING else math.inf
         is_passed = visited > GROWING  # and not one jump from rounding errors
@@ -134,7 +133,9 @@ def channel_settings(
     if not steps:
         return ChannelSettings()
     values = [_Values(steps, i, are_rows=are_rows) for i in range(len(steps[0].before))]
-    sums = kept_sums(*(np.array([getattr(one, end) for one in values]) for end in Step._fields[:2]))
+    sums = kept_sums(
+        np.array([one.before for one in values]), np.array([one.after for one in values])
+    )
     spans = [*map(_span_of, values)]
     if any(decades for decades, _ in spans):
         spans = [
@@ -182,7 +183,7 @@ def _setting(values: _Values, span: tuple[float, float], is_in_sum: bool) -> Cha
         noise = -values.low if values.has_one_sign else 0.0
         floor = max(least / 100, 10 * noise) if values.has_one_sign else least
         scaling |= {"power": _rounded(1 / decades, 2), "floor": _rounded(floor, 1)}
-        scaling["low"] = 0.0 if values.has_one_sign else -_rounded(abs(values.all).max(), 3)
+        scaling["low"] = 0.0 if values.has_one_sign else -_rounded(max(values.high, -values.low), 3)
         scaling["high"] = max(scaling["high"], -scaling["low"])
         why = f"spans {decades:.0f} orders of magnitude"
     return ChannelSetting(scaling, bound, why, " and ".join(reasons))

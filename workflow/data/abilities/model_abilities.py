@@ -183,22 +183,23 @@ class ModelAttributes:
 
     @property
     def bounds(self) -> Bounds:
-        """See `Supervised`. A user's model may mean something else by that name."""
-        return self._model.bounds if self._has_constraints else ()
+        """See `Supervised`."""
+        return getattr(self._keeping, "bounds", ())
 
     @property
     def sums(self) -> Sums:
-        """Likewise."""
-        return self._model.sums if self._has_constraints else ()
+        """See `Supervised`."""
+        return getattr(self._keeping, "sums", ())
 
     @property
     def scaling(self) -> ScalingSpec:
-        """Likewise."""
-        return self._model.scaling if self._has_constraints else ()
+        """See `Supervised`."""
+        return getattr(self._keeping, "scaling", ())
 
     @property
-    def _has_constraints(self) -> bool:
-        return hasattr(self._model, "unconstrained")
+    def _keeping(self) -> object:
+        """A user's own model may mean something else by those names."""
+        return getattr(self._model, "keeping", None)
 
     @property
     def init_strict(self) -> bool:

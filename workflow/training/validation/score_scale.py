@@ -64,8 +64,8 @@ class ScoreScale:
         attributes = ModelAttributes(model)
         self._name = attributes.declared_target or attributes.declared_cloud
         self._reference: HasScale | None = None
-        is_linear = is_affine(type(normaliser)) and not compresses(normaliser)
-        if converts and supports(normaliser, MeasuresScores) and is_linear:
+        converts = converts and not compresses(normaliser)
+        if converts and supports(normaliser, MeasuresScores) and is_affine(type(normaliser)):
             self._reference = normaliser.for_scores()
         self._known: dict[int, tuple[Sample, _Measured | None]] = {}  # by the sample's identity
         self._windows: dict[tuple[int, ...], _Measured | None] = {}
