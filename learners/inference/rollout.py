@@ -18,6 +18,7 @@ from workflow.data.windows.steps import INPUT, MESH, POSITIONS, TARGET
 from workflow.errors import DataError
 
 NEXT_STEP = "transforms.fields:NextStep"
+COMPARED_EVERY = 8  # steps, if only the model's own output is new
 
 
 def input_frames(about: Mapping[str, Any]) -> int:
@@ -26,7 +27,7 @@ def input_frames(about: Mapping[str, Any]) -> int:
 
 
 def roll_out(
-    predict: Callable[[Mapping[str, Any]], Mapping[str, Any]],
+    predict: Callable[[Mapping[str, Any], bool], Mapping[str, Any]],
     about: Mapping[str, Any],
     state: Any,
     steps: int,
@@ -41,7 +42,8 @@ def roll_out(
 ) -> Any:
     """Return the next `steps` frames; see `Surrogate.rollout`. `channels`, `axes`: of an input.
 
-    If any value is a tensor, so are the result and the arguments of `predict`.
+    If any value is a tensor, so are the result and the arguments of `predict`. That also gets
+    whether to compare them with the training data.
     """
     mesh = mesh or {}
     device = device_of(state, given, *parameters.values(), time_s, *mesh.values())
@@ -72,6 +74,7 @@ def roll_out(
         state = tensor_without_fills(state, contract.fill_values, about)
     graph = _mesh_arrays(about, mesh, len(state), grid)
     rollout: Any = Rollout(state, history, memory)
+    is_forced = bool(fields or values or inputs.takes_time)
     outputs = []
     for step in range(steps):
         arrays = {INPUT: rollout.next_input(*(field[:, step] for field in fields)), **graph}
@@ -85,7 +88,8 @@ def roll_out(
                 f"{window['records']}, and the given fields {window['given']}."
             )
         taken = {n: a if device else a.numpy() for n, a in arrays.items() if n in about["arrays"]}
-        output = as_tensor(predict(taken)[TARGET])
+        is_compared = is_forced or step % COMPARED_EVERY == 0 or step == steps - 1
+        output = as_tensor(predict(taken, is_compared)[TARGET])
         _check_state(state, history, output.shape[1])
         rollout.advance(output)
         outputs.append(output)

@@ -389,9 +389,9 @@ class Surrogate:
             drawn = [once() for _ in _count(1 if draws is None else draws)]
         return drawn[0] if draws is None else library_of(drawn[0]).stack(drawn, axis=1)
 
-    def _step(self, arrays: Mapping[str, Any]) -> Mapping[str, Any]:
+    def _step(self, arrays: Mapping[str, Any], is_compared: bool) -> Mapping[str, Any]:
         if not device_of(*arrays.values()):
-            return self.predict(arrays)
+            return self.predict(arrays) if is_compared else self.results("predict", arrays)
         return {TARGET: self._module.compute(arrays)["predict", TARGET]}
 
     def recurrent(self) -> tuple[Surrogate, RecurrentMemory | None]:

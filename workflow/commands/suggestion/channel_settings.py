@@ -42,6 +42,10 @@ class ChannelSetting(NamedTuple):
     why_bounded: str
 
 
+# A species that the sample lacks, beside others that are never negative.
+ABSENT = ChannelSetting({"low": 0.0, "high": 1.0}, (0.0, None), "is always zero", "is always zero")
+
+
 @dataclass(frozen=True)
 class ChannelSettings:
     """Those of all channels of an array."""
@@ -141,9 +145,14 @@ def channel_settings(
         spans = [
             span if span[0] else _span_beside(one) for span, one in zip(spans, values, strict=True)
         ]
-    channels = map(_setting, values, spans, sums.any(axis=0))
+    channels = [*map(_setting, values, spans, sums.any(axis=0))]
+    if any(one.bound == (0, None) for one in channels) and len(sums):
+        channels = [
+            one if own.magnitudes.size else ABSENT
+            for one, own in zip(channels, values, strict=True)
+        ]
     rounded = [[float(f"{one:.{DIGITS}g}") for one in np.trim_zeros(row, "b")] for row in sums]
-    return ChannelSettings([*channels], rounded, labels)
+    return ChannelSettings(channels, rounded, labels)
 
 
 def _span_of(values: _Values) -> tuple[float, float]:
