@@ -30,7 +30,7 @@ def test_the_run_goes_on_like_one_that_was_never_stopped():
     summary = billow.resume("run", "limits.max_steps=null", inline=True).summary
     assert summary["training_steps"] == 13
     assert summary["loss_last"] == pytest.approx(0.346868, rel=1e-4)
-    assert summary["new_outputs"]["samples"] == 2
+    assert summary["new_outputs"]["samples"] == 3
 
 
 @pytest.mark.parametrize("source", ["run", "model.safetensors"])

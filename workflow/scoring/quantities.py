@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from workflow.data import plugins
 from workflow.data.contract import DataContract
 from workflow.data.named_fields import NamedFields
 from workflow.data.types import Array
@@ -97,6 +96,8 @@ class QuantityWatch:
         series = self._running.pop(rollout, None)
         if series is None or self._quantities is None:
             return
+        from workflow.data import plugins  # the page only reads verdicts
+
         contract = self._quantities.contract
         step_s = contract.stride * contract.step[1] if contract.step else 0.0
         for use in self._quantities.functions:

@@ -16,6 +16,7 @@ from workflow.data.types import Array
 # what only dies away matters little.
 GROWING, SIGNED, FADING = 3, 6, 6
 BESIDE_OTHERS = 2  # for a channel of one sign, if another one is compressed
+MOST_DECADES = 16  # below which a solver's values are its own errors
 RARE = 0.02  # the share of the magnitudes that may be small by chance, as near a change of sign
 TOP_SHARE, BULK_SHARE, BULK_DECADES = 0.05, 0.9, 8  # of a field with a heavy tail
 SOLVER_ERROR = 1e-6  # of the largest value, by which a channel of one sign may pass zero
@@ -94,6 +95,7 @@ class _Values:
         if not peaks.size:
             return 0.0, 0.0
         least = float(np.quantile(peaks, RARE, method="lower"))
+        least = max(least, peaks.max() / 10**MOST_DECADES)
         decades = math.log10(peaks.max() / least)
         visited = len(np.unique(np.floor(np.log10(peaks[peaks >= least]))))
         grows = (after > before)[(before > 0) & (before < 1e-2 * peaks.max())]
