@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
+from learners.runtime.environment import torch_threads
 from workflow.averaging.blocks import (
     Checks,
     Contribution,
@@ -127,8 +128,11 @@ def gradient_square(flat: Tensor, buffers: int) -> Tensor:
 
 def squared_norm(values: Tensor) -> Tensor:
     """Return a float64 scalar on the device of a vector. It overflows where float32 does."""
-    if len(values) <= PIECE or not values.is_cpu:
+    if not values.is_cpu:
         return (values @ values).double()
+    if len(values) <= PIECE:
+        with torch_threads(1):  # further threads would then spin, beside the learner
+            return (values @ values).double()
     return torch.stack([piece @ piece for piece in torch.split(values, PIECE)]).sum(
         dtype=torch.float64
     )

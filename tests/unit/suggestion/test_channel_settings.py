@@ -8,6 +8,8 @@ import pytest
 from workflow.commands.suggestion.channel_settings import Step, channel_settings
 from workflow.commands.suggestion.generator_traits import is_read_later, is_state_vector, sets_start
 from workflow.commands.suggestion.linear_sums import kept_sums
+from workflow.commands.suggestion.network_size import affordable_width
+from workflow.commands.suggestion.reach import Travel
 
 T, X = np.ogrid[:30, :64]
 WAVE = np.sin(2 * np.pi * (X - 1.3 * T) / 64)
@@ -51,6 +53,30 @@ def test_orders_of_magnitude_are_compressed(field, bound):
     assert 0 < setting.scaling["power"] < 0.4
     assert setting.bound == bound
     assert "orders of magnitude" in setting.why_scaled
+
+
+@pytest.mark.parametrize(
+    ("profile", "is_compressed"),
+    [
+        (np.exp(-np.arange(20) / 2), True),
+        (np.exp(np.arange(20) / 2), True),
+        (np.exp(-np.arange(20) / 10), False),
+        (np.exp(-((np.arange(20) - 9) ** 2) / 8), False),  # a pulse
+        (np.minimum(1, np.exp(10 - np.arange(20.0))), False),  # a front
+    ],
+)
+def test_stratified_levels_are_compressed(profile, is_compressed):
+    fields = WAVE[:, None] * profile[:, None]
+    steps = [Step(a.reshape(1, -1), b.reshape(1, -1)) for a, b in pairwise(fields)]
+    assert channel_settings(steps, ["u"], levels=profile[None]).is_compressed == is_compressed
+
+
+@pytest.mark.parametrize(
+    ("grid", "channels", "width"),
+    [((64,), 4, 16), ((16,), 53, 64), ((48, 48), 20, 32), ((15, 42, 30), 19, 16)],
+)
+def test_the_width_follows_the_channels_as_far_as_the_grid_allows(grid, channels, width):
+    assert affordable_width(Travel(grid, 1.0), channels, is_compressed=False) == width
 
 
 def test_values_at_which_cells_come_to_rest_are_bounds():

@@ -19,6 +19,7 @@ BESIDE_OTHERS = 2  # for a channel of one sign, if another one is compressed
 MOST_DECADES = 16  # below which a solver's values are its own errors
 RARE = 0.02  # the share of the magnitudes that may be small by chance, as near a change of sign
 TOP_SHARE, BULK_SHARE, BULK_DECADES = 0.05, 0.9, 8  # of a field with a heavy tail
+FEWEST_LEVELS = 4
 SOLVER_ERROR = 1e-6  # of the largest value, by which a channel of one sign may pass zero
 ARRIVALS = 8  # cells that must have come to rest on a value, which is then a bound
 DIGITS = 10  # of a coefficient
@@ -127,7 +128,11 @@ class _Values:
 
 
 def channel_settings(
-    steps: Sequence[Step], labels: Sequence[str], *, are_rows: bool = False
+    steps: Sequence[Step],
+    labels: Sequence[str],
+    *,
+    are_rows: bool = False,
+    levels: Array | None = None,
 ) -> ChannelSettings:
     """Judge each channel.
 
@@ -135,6 +140,7 @@ def channel_settings(
         steps: Some of a source.
         labels: The names of the channels.
         are_rows: Whether each cell is a state of its own.
+        levels: The largest magnitudes along the slowest of several axes, (channels, levels).
     """
     if not steps:
         return ChannelSettings()
@@ -143,6 +149,9 @@ def channel_settings(
         np.array([one.before for one in values]), np.array([one.after for one in values])
     )
     spans = [*map(_span_of, values)]
+    if levels is not None:
+        pairs = zip(spans, levels, strict=True)
+        spans = [span if span[0] else _span_of_levels(peaks) for span, peaks in pairs]
     if any(decades for decades, _ in spans):
         spans = [
             span if span[0] else _span_beside(one) for span, one in zip(spans, values, strict=True)
@@ -164,6 +173,19 @@ def _span_of(values: _Values) -> tuple[float, float]:
         return decades, least
     if values.span_in_space() >= GROWING and values.has_heavy_tail():
         return _span_beside(values)
+    return 0.0, 0.0
+
+
+def _span_of_levels(peaks: Array) -> tuple[float, float]:
+    """A stratified field falls steadily from one end to the other. A pulse or a front does not."""
+    peaks = peaks[np.isfinite(peaks)]
+    if len(peaks) < FEWEST_LEVELS or not peaks.all():
+        return 0.0, 0.0
+    falls = np.diff(np.log10(peaks)) * np.sign(peaks[-1] - peaks[0])
+    decades, halves = falls.sum(), [half.sum() for half in np.array_split(falls, 2)]
+    is_steady = min(halves) > decades / 4 and (falls > 0).mean() > BULK_SHARE
+    if is_steady and GROWING <= decades <= BULK_DECADES:
+        return float(decades), float(peaks.min())
     return 0.0, 0.0
 
 

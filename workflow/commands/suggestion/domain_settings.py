@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import pairwise
 from typing import Any
@@ -23,7 +23,7 @@ from workflow.commands.suggestion.network_size import (
     SMOOTH_CHANGE_CELLS,
     WIDTH,
     NetworkSize,
-    fitted_width,
+    affordable_width,
     folded_size,
 )
 from workflow.commands.suggestion.pairing import usual_interval
@@ -63,6 +63,7 @@ class DomainSettings:
     axes: Sequence[str] = ()  # see `Box.axes`
     channels: ChannelSettings = field(default_factory=ChannelSettings)
     inputs: ChannelSettings = field(default_factory=ChannelSettings)  # those that are given
+    width: int = WIDTH  # of the network
     has_invalid_cells: bool = False  # which may have an undeclared fill value
 
     @property
@@ -74,8 +75,8 @@ class DomainSettings:
         """Return the network for fields, with these numbers of channels and frames."""
         network = {"use": NETWORK, **sizes, "dimensions": len(self.travel.grid)}
         network["reach"] = self.travel.reach()
-        if (width := fitted_width(sizes["channels"], self.channels.is_compressed)) != WIDTH:
-            network["width"] = width
+        if self.width != WIDTH:
+            network["width"] = self.width
         if any(self.periodic):
             network["periodic"] = True if all(self.periodic) else [*self.periodic]
         return network
@@ -130,13 +131,17 @@ def domain_settings(
     read = partial(examine, source, stages, records, given, runs)
     outputs = [*read(Reading())]
     steps = [Step(a.cells, b.cells, b.simulation) for a, b in pairwise(outputs) if b.follows]
-    channels = channel_settings(steps, outputs[0].labels) if steps and not steady else None
-    channels = channels or ChannelSettings()
+    channels = ChannelSettings()
+    if steps and not steady:
+        lines = abs(np.concatenate([output.lines[0] for output in outputs], axis=1))
+        levels = np.fmax.reduce(lines, axis=1) if len(shape) > 2 else None
+        channels = channel_settings(steps, outputs[0].labels, levels=levels)
     if math.prod(shape[1:]) == 1:
         return DomainSettings(Travel(shape[1:]), channels=channels)
     cells = math.inf if steady else cells_travelled(_runs_of(outputs))
-    is_wide = fitted_width(shape[0], channels.is_compressed) > WIDTH
-    travel = Travel(shape[1:], cells, is_wide=is_wide).over(stride)
+    travel = Travel(shape[1:], cells).over(stride)
+    width = affordable_width(travel, shape[0], channels.is_compressed)
+    travel = replace(travel, is_wide=width > WIDTH)
     if not outputs:
         unknown = "Check: the sample cannot tell which axes are periodic, or what is conserved."
         return DomainSettings(travel, evidence=[unknown])
@@ -171,6 +176,7 @@ def domain_settings(
         is_smooth,
         axes,
         channels,
+        width=width,
         has_invalid_cells=any(np.isnan(output.cells).any() for output in outputs),
     )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from workflow.commands.suggestion.reach import Travel, is_large
@@ -11,6 +12,7 @@ FOLD = 2
 WIDTH, MOST_WIDTH = 16, 32  # the former is the default of `GatedNet`
 FEW_CHANNELS = 12  # that the default width can carry
 CELL_WIDTH, LARGEST_WIDTH = 64, 256
+MOST_PRODUCTS = 2**28  # in one model step of a sample, for a network that is wider than usual
 SMOOTH_CELLS = 8  # the typical wavelength from which a field may be folded
 SMOOTH_CHANGE_CELLS = 5  # and that of its change, which is rougher even in a smooth flow
 SHORT_AXIS = 64  # cells, below which an odd length costs more than folding saves
@@ -37,6 +39,18 @@ def fitted_width(channels: int, is_compressed: bool) -> int:
     if channels <= FEW_CHANNELS and not is_compressed:
         return WIDTH
     return min(max(MOST_WIDTH, 2 ** (channels - 1).bit_length()), LARGEST_WIDTH)
+
+
+def affordable_width(travel: Travel, channels: int, is_compressed: bool) -> int:
+    """Return `fitted_width`, or less if a sample of this grid would then take too long."""
+    axes = len(travel.grid)
+    cells = math.prod(travel.patch_size() if is_large(travel.grid) else travel.grid)
+    default = NetworkSize(travel.reach()).cost(channels, axes)
+    allowed = max(default, MOST_PRODUCTS / cells / 3**axes)
+    size = NetworkSize(replace(travel, is_wide=True).reach(), fitted_width(channels, is_compressed))
+    while size.width > WIDTH and size.cost(channels, axes) > allowed:
+        size = size._replace(width=size.width // 2)
+    return size.width
 
 
 def cell_network(channels: int, extra_channels: int) -> dict[str, Any]:
