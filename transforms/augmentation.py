@@ -10,6 +10,7 @@ import numpy as np
 
 from transforms.fields import Patch
 from transforms.patches import ACTIVE_SHARE, WALL_SHARE, DomainPatch
+from transforms.tables import Rows
 from workflow.data.abilities import ragged
 from workflow.data.abilities.context_arrays import context_of, without_context
 from workflow.data.abilities.network_traits import NetworkTraits
@@ -82,8 +83,12 @@ class Augmenter:
         """
         data = without_context(raw)
         context = stored.fetched(context_of(raw))
+        places = context.pop(PLACE, None)
+        first, *others = self._stages
+        if type(first) is Rows and not others and not stored.any_stored(data):  # many small ones
+            return RawSamples(first.drawn(data, rng) | context, self._normaliser, moments).gather()
         wholes = ragged.split(data)
-        places = context.pop(PLACE, [None] * len(wholes))
+        places = [None] * len(wholes) if places is None else places
         samples = [self._drawn(one, at, rng) for one, at in zip(wholes, places, strict=True)]
         for name in () if self._meshes else wholes[0]:
             shapes = sorted({sample[name].shape for sample in samples})

@@ -138,9 +138,14 @@ class Rows:
         return {}
 
     def apply(self, frame: Frame, rng: np.random.Generator) -> Frame:
-        rows = rng.integers(frame.arrays[TARGET].shape[-1], size=self.count)
-        kept: dict[str, Array] = {name: frame.arrays[name][:, rows] for name in (INPUT, TARGET)}
-        return replace(frame, arrays={**frame.arrays, **kept})
+        return replace(frame, arrays=self.drawn(frame.arrays, rng))
+
+    def drawn(self, arrays: Mapping[str, Array], rng: np.random.Generator) -> dict[str, Array]:
+        """Return the arrays of a sample, or those of many samples at once, with fewer rows."""
+        *samples, _, length = arrays[TARGET].shape
+        rows = rng.integers(length, size=(*samples, 1, self.count))
+        kept = {name: np.take_along_axis(arrays[name], rows, -1) for name in (INPUT, TARGET)}
+        return {**arrays, **kept}
 
 
 def has_table(chain: Sequence[Transform]) -> bool:

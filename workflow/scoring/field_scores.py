@@ -172,8 +172,8 @@ class SpreadFloors:
     """Keeps frames that have lost their structure from deciding a mean score.
 
     A frame's spread counts as at least `FLOOR` of the largest that its trajectory has had so far.
-    Nor may a quiet channel swamp the others. It is left out like a uniform one while it has less
-    than `FLOOR` of its spread in the training data, which `scales` describe, unless all have.
+    Nor may a quiet channel of a state swamp the others. Like a uniform one, it is left out while it
+    has less than `FLOOR` of its spread in the training data, unless all have. `scales` has that.
 
     States without a grid, such as the rows of a table, have the spread of the training data.
     """
@@ -197,8 +197,10 @@ class SpreadFloors:
         A patch counts as having at least the `whole_spread` of each channel on its whole grid.
         """
         field = TrueField(truth, cells)
-        scales = self._scales if self._scales and len(self._scales.mean) == len(truth) else None
-        if scales and start is not None and (self._is_table or truth.size == len(truth)):
+        scales = self._scales
+        if scales is None or start is None or len(scales.mean) != len(truth):
+            scales = None
+        if scales and (self._is_table or truth.size == len(truth)):
             field.take_scales(scales)
             return field
         largest = self._largest.get(trajectory)

@@ -131,6 +131,10 @@ def test_a_changed_network_is_refused_wherever_the_model_is_loaded(edit, caplog,
     billow.load_model("run", trust="checked")  # the resume has trained with the new code
 
 
+def other_than_verdicts(caplog):
+    return [message for message in caplog.messages if "has failed its validation" not in message]
+
+
 @pytest.mark.medium
 def test_other_changes_and_seeded_constants_pass(edit, caplog):
     train("learners.ema=0.5")
@@ -138,7 +142,7 @@ def test_other_changes_and_seeded_constants_pass(edit, caplog):
     edit("range(12):", "range(13):  # longer")
     for name, use in uses_of_the_model().items():
         assert use() not in (2, 3), name
-    assert {record.getMessage().partition(" ")[0] for record in caplog.records} <= {"made.pt"}
+    assert {message.partition(" ")[0] for message in other_than_verdicts(caplog)} <= {"made.pt"}
 
 
 @pytest.mark.medium
@@ -248,7 +252,7 @@ def test_a_slow_network_is_checked_up_to_a_layer_until_the_end(edit, monkeypatch
     assert [[*one["output"]] for one in (last, *earlier)] == [["network"], *[["layer:layer"]] * 2]
     earlier = list_checkpoints(Path("run"))[1]
     exported("run")
-    assert not caplog.text
+    assert not other_than_verdicts(caplog)
     edit("SiLU", "Tanh")  # after the layer
     with pytest.raises(billow.CheckpointError, match="code of 'checked_parts:Activation'"):
         billow.load_model(earlier, trust="checked")

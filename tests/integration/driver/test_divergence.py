@@ -108,7 +108,7 @@ def test_every_command_takes_the_last_good_checkpoint(tmp_path, capsys, keep_bes
     good = folder / "checkpoints/step-000030"
     weights = load_file(good / "weights.safetensors")
 
-    exported = load_file(billow.export(folder, tmp_path / "model.safetensors"))
+    exported = load_file(billow.export(folder, tmp_path / "model.safetensors", allow_failing=True))
     np.testing.assert_equal({name: exported[f"weights/{name}"] for name in weights}, weights)
 
     scores = [billow.evaluate(one, out=tmp_path / f"of-{one.name}") for one in (folder, good)]

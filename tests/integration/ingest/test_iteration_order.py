@@ -43,7 +43,8 @@ def test_all_iterations_are_used_in_order_of_arrival(tmp_path, numbers, readers)
     config = config_for(write_series(tmp_path / "s.bp5", numbers))
     run = billow.run(config, f"transforms.count={readers}", out=tmp_path / "run", inline=True)
     assert used(run) == run.summary["ledger"]["produced"] == 9 * BOXES
-    assert list(run.sample.insert.step) == [n for i, n in enumerate(numbers) if i % 4 != 2]
+    held_out = [40] if numbers is SHUFFLED else numbers[2::4]  # 60 may repeat a trained time
+    assert list(run.sample.insert.step) == [n for n in numbers if n not in held_out]
 
 
 @pytest.mark.slow

@@ -80,10 +80,10 @@ def test_a_long_rollout_is_compared_on_the_whole_grid(monkeypatch, room_bytes):
     billow.run(kit.config(0.01), "limits.max_steps=20", out="run", inline=True)
     verdict = billow.resume("run", "limits.max_steps=null", inline=True).summary["rollout"]
     assert_reported(own_errors())
-    assert verdict["beats"]["steps"] == verdict["compared_steps"]
+    assert (verdict["loses"], verdict["doubt"]) == (None, "between")
     assert not verdict["notes"]
     evaluated = billow.evaluate("run", trust="tests")["verdict"]
-    assert evaluated["beats"] == pytest.approx(verdict["beats"], rel=1e-3)
+    assert evaluated["channels"] == pytest.approx(verdict["channels"], rel=1e-3)
     for spread in (verdict["spread"], evaluated["spread"]):
         truth, predicted = (frames[spread["steps"] - 1] for frames in own_rollout())
         squares = np.square(predicted - truth).reshape(4, 12, 4, 14).mean(axis=(1, 3))

@@ -63,7 +63,7 @@ def test_a_live_table_trains_two_learners_on_ray(capsys):
     summary = billow.run("study.yaml", *settings, out="run").summary
     assert (summary["status"], summary["frames_seen"]) == ("ended", 48)
     assert billow.load_model("run")(next(kit.table(5))["before"])["Y"].shape[1] == 3
-    assert main(["infer", "run", "--on", "sample.bp5", "--out", "predicted.zarr"]) == 0
+    assert main(["infer", "run", "--on", "sample.bp5", "--out", "predicted.bp5"]) == 0
 
 
 @pytest.mark.parametrize(

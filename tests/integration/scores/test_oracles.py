@@ -124,7 +124,9 @@ def test_an_exact_model_gets_no_bad_verdict(tmp_path, physics):
     verdict, summary = judged(tmp_path, physics, "exact")
     assert not verdict.fails, verdict.sentences()
     assert verdict.accurate_steps == verdict.compared_steps >= 25  # until a field is uniform
-    assert verdict.useful_steps
+    # The members of "land" are all alike, so its held-out one was trained on.
+    doubt = {"land": "trained", "single simulation": "between"}.get(physics, "")
+    assert (verdict.doubt, bool(verdict.useful_steps)) == (doubt, not doubt)
     assert (summary["baselines"]["beaten_by"], summary["remedy"]) == ([], "")
 
 
@@ -139,5 +141,5 @@ def test_a_spoiled_model_fails(tmp_path, physics, spoiler):
 @pytest.mark.parametrize("physics", PHYSICS)
 def test_a_model_that_changes_nothing_beats_nothing(tmp_path, physics):
     verdict, _ = judged(tmp_path, physics, "frozen")
-    assert verdict.useful_steps == 0, verdict.sentences()
+    assert not verdict.useful_steps, verdict.sentences()
     assert verdict.accurate_steps < verdict.compared_steps

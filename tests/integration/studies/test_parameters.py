@@ -67,6 +67,7 @@ def test_a_model_warns_far_outside_the_range_of_its_training(run, tmp_path, capl
     members = run.summary["ensemble"]["members"]
     speeds = [member["parameters"]["speed"] for member in members if not member["held_out"]]
     model = billow.load_model(billow.export(run, tmp_path / "m.safetensors", allow_failing=True))
+    caplog.clear()  # of its verdict
     assert model.parameter_ranges == {"speed": (min(speeds), max(speeds))}
     model(states(1), parameters={"speed": 1.02 * max(speeds)})
     assert not caplog.text

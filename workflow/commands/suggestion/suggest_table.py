@@ -29,7 +29,9 @@ from workflow.data.windows.steps import AFTER, BEFORE, INPUT, TARGET
 from workflow.errors import ConfigError
 
 FEWEST_ROWS, MOST_ROWS = 16, 4096  # of a sample
-BATCH_ROWS, DRAWN_ROWS = 512, 8  # of a batch, and of each of its samples, which are thus many
+BATCH_ROWS = 512
+# The rows of one output are alike, so a batch takes only a few from each of many.
+DRAWN_SHARE, FEWEST_DRAWN, MOST_DRAWN = 1 / 32, 2, 8
 MOST_OUTPUTS, EXAMINED_ROWS = 256, 512  # that are read, and of each
 UNCHANGED = 1e-9  # of its size, by which a column may differ through rounding
 
@@ -78,9 +80,9 @@ def suggest_table_config(source: Inventory, section: str) -> Proposal:
     chain[0] |= ({"given": given} if given else {}) | {"rows": rows}
     if parameters := source.input_parameters:
         chain.append(parameters_stage(parameters))
-    drawn = min(rows, DRAWN_ROWS)
+    drawn = min(max(round(DRAWN_SHARE * rows), FEWEST_DRAWN), MOST_DRAWN)
     training = training_of_cells(source, batch_size=BATCH_ROWS // drawn)
-    training.rows = drawn if drawn < rows else None
+    training.rows = drawn
     training.validation |= last_outputs(source)
     extra = len(labels) - count + len(parameters)
     text = render(
