@@ -104,7 +104,8 @@ class Supervised:
             list the others.
         device: "auto" uses the learner's GPU if it has one.
         keep_statistics: Keep the normalisation and the typical change of `init_from` instead of
-            estimating new ones. By default they are kept if it is a Billow model, and loaded whole.
+            estimating new ones. By default they are kept if it is a Billow model of the same time
+            step, and loaded whole.
         pushforward: Train on a random number of a sample's steps, with the gradient through the
             last of them only (Brandstetter, Worrall and Welling 2022).
         noise: Standard deviation of the noise that is added to the normalised input frames in

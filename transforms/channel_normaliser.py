@@ -49,7 +49,8 @@ class ChannelNormaliser(RunningNormaliser):
     # The moments describe one model step. Besides those of `RunningNormaliser`, they have
     # "<array>/axes", the number of grid axes, and whether any sample was "<array>/float64" or
     # "<array>/masked". `uncentred` applies only with "<array>/uncentred", because earlier releases
-    # centred such channels all the same. All moments are those of physical values.
+    # centred such channels all the same. All moments are those of physical values. They are NaN
+    # for a channel that has had no valid cell.
 
     arrays: tuple[str, ...] | None = None
     history: int = 0
@@ -106,7 +107,7 @@ class ChannelNormaliser(RunningNormaliser):
         return moments
 
     def merge(self, old: Moments, new: Moments) -> dict[str, Array]:
-        merged = super().merge(old, new)
+        merged = super().merge(_completed(old, new), _completed(new, old))
         for key in {**old, **new}:
             sets_precision = key.endswith("/float64") and not self._is_frozen(old)
             if sets_precision or key.endswith(("/axes", "/masked")):
@@ -132,11 +133,17 @@ class ChannelNormaliser(RunningNormaliser):
             if part == "mean" and self._has_channels(name) and name not in uncentred:
                 mean, variance = _statistics(name, running)
                 std = np.sqrt(variance)
-                moments[key] = np.clip(earlier[key], mean - std, mean + std)
+                nearest = np.clip(earlier[key], mean - std, mean + std)
+                moments[key] = np.where(np.isnan(nearest), running[key], nearest)
         return moments
 
     def _has_built_in_merge(self) -> bool:
         return type(self).merge is ChannelNormaliser.merge
+
+    def merge_stacked(self, old: Moments, stacked: Moments) -> dict[str, Array] | None:
+        means = (values for key, values in stacked.items() if key.endswith("/mean"))
+        lacks_a_channel = any(np.isnan(values).any() for values in means)
+        return None if lacks_a_channel else super().merge_stacked(old, stacked)
 
     def for_scores(self) -> Self:
         """Return one without input frames, whose target is treated as they make this one's."""
@@ -407,4 +414,20 @@ def _rounding(name: str, moments: Moments) -> float:
 
 
 def _statistics(name: str, moments: Moments) -> Float64:
-    return np.array([moments[f"{name}/mean"], moments[f"{name}/m2"] / moments[f"{name}/count"]])
+    """Return the mean and the variance. Both are 0 for a channel that has had no valid cell."""
+    variance = moments[f"{name}/m2"] / moments[f"{name}/count"]
+    mean = moments[f"{name}/mean"]
+    return np.where(np.isnan(mean), 0.0, [mean, variance])
+
+
+def _completed(own: Moments, other: Moments) -> Moments:
+    """Give the channels without a valid cell the mean and the variance that they have elsewhere."""
+    completed = dict(own)
+    for key in own.keys() & other.keys():
+        name, _, part = key.rpartition("/")
+        if part == "mean" and own[key].shape == other[key].shape and np.isnan(own[key]).any():
+            is_absent = np.isnan(own[key])
+            squares = other[f"{name}/m2"] * (own[f"{name}/count"] / other[f"{name}/count"])
+            completed[key] = np.where(is_absent, other[key], own[key])
+            completed[f"{name}/m2"] = np.where(is_absent, squares, own[f"{name}/m2"])
+    return completed

@@ -20,6 +20,7 @@ import numpy as np
 from transforms import meshes
 from transforms.invalid_cells import inspect_fields
 from workflow.data.abilities import transform_abilities as abilities
+from workflow.data.abilities.patches import is_part
 from workflow.data.abilities.transform_abilities import DeclaresDraws, supports
 from workflow.data.arrays import locality, scratch, stored
 from workflow.data.contract import ArrayMeaning, Channel, DataContract
@@ -31,6 +32,7 @@ from workflow.data.windows import GIVEN, NOW, STACKED, TIME_TOLERANCE, ModelStep
 from workflow.data.windows.division import Output
 from workflow.data.windows.period import ANY_INTERVAL, INTERVAL
 from workflow.data.windows.steps import INPUT, MESH, POSITIONS, TARGET, channel_range
+from workflow.data.windows.tracks import LAND, lacks_valid_cells
 from workflow.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -105,6 +107,8 @@ class Channels(_FieldStage):
         found = _inspected(self, frame, self.records)
         if isinstance(found, Dropped):
             return found
+        if lacks_valid_cells(found, meshes.components(found, self.records)):
+            return Dropped(key=frame.key, by="Channels", reason=LAND, kind="land")
         stacked = _with(found, {self.name: _stack(found, self.records)})
         return meshes.with_origin(stacked, self.records, [self.name])
 
@@ -125,7 +129,8 @@ class NextStep(_FieldStage):
         period: Solver steps between outputs. By default this is inferred, which costs the
             first pair unless it is one step of the solver.
         given: Prescribed fields, such as coefficients or a forcing. Their values at the target's
-            time are appended to the input. A static field needs to be written only once.
+            time are appended to the input, or with a `stride` their mean over the outputs of the
+            step. A static field needs to be written only once.
         unroll: Model steps in a training sample. The network still maps one step.
         validation_unroll: Model steps in a validation sample; by default `unroll`.
         interval_s: Time between outputs, instead of or in addition to `period`.
@@ -267,7 +272,7 @@ class NextStep(_FieldStage):
                 return inspected
             frame = inspected
             made = self.stack(frame).items()
-            kept = {name: a if a.flags.owndata else scratch.copy(a) for name, a in made}
+            kept = {name: a if _is_own(a) else scratch.copy(a) for name, a in made}
             arrays = {**frame.arrays, **kept}
         given = {}
         for record in self.given:
@@ -330,9 +335,10 @@ class Parameters(_FieldStage):
 
     Attributes:
         names: The prescribed numbers, in order. They may be numeric arguments of the producer.
-            After `NextStep`, the model gets their values at each target, and "interval_s" is the
-            time since the previous frame. By default, all of the ensemble and all that the
-            simulation writes, in alphabetical order. None of these may change during a step.
+            After `NextStep`, the model gets them for each step as it does `given` fields, and
+            "interval_s" is the time since the previous frame. By default, all of the ensemble and
+            all that the simulation writes, in alphabetical order. None of these may change during
+            a step.
         time: Append the frame's time [s]. After `NextStep`, it is that of each target.
         name: Name of the output vector.
         append_to: Append one constant channel per value to this array, instead of making a vector.
@@ -476,8 +482,8 @@ class Mask(_FieldStage):
 
     Attributes:
         fill_value: A value that marks invalid cells in all fields, as the simulation stores it.
-        detect: Also recognise other fill values, outliers and simulations that blow up, as a chain
-            without this transform does.
+        detect: Also recognise other fill values, absurd values and simulations that blow up, as a
+            chain without this transform does.
     """
 
     fill_value: float | None = None
@@ -685,16 +691,26 @@ def _present(frame: Frame, records: Sequence[str]) -> list[str]:
 
 
 def _inspected(stage: object, frame: Frame, records: Sequence[str]) -> Frame | Dropped:
-    """Return the frame with the records' invalid cells masked, unless one of them is unusable."""
-    paths = meshes.components(frame, records)
-    frame = inspect_fields(frame, paths)
-    for path in paths:
-        field = frame.summaries[path]
-        if not max(abs(field.low), abs(field.high)) < MAX_VALUE:
-            what = "no valid cell" if np.isnan(field.low) else f"values beyond {MAX_VALUE:g}"
-            reason = f"non-finite: '{path}' has {what}"
-            return Dropped(key=frame.key, by=type(stage).__name__, reason=reason, kind="non_finite")
+    """Return the frame with the records' invalid cells masked, unless one of them is unusable.
+
+    A level or a part of the domain may lack valid cells, but a whole field may not.
+    """
+    frame = inspect_fields(frame, meshes.components(frame, records))
+    drop = partial(Dropped, key=frame.key, by=type(stage).__name__, kind="non_finite")
+    for record in records:
+        paths = meshes.components(frame, [record])
+        if not is_part(frame.box) and lacks_valid_cells(frame, paths):
+            return drop(reason=f"non-finite: '{record}' has no valid cell")
+        for path in paths:
+            field = frame.summaries[path]
+            if max(abs(field.low), abs(field.high)) >= MAX_VALUE:
+                return drop(reason=f"non-finite: '{path}' has values beyond {MAX_VALUE:g}")
     return frame
+
+
+def _is_own(array: Array) -> bool:
+    """Return whether keeping an array keeps no larger one alive."""
+    return array.flags.owndata or scratch.fills_file(array)
 
 
 def _stack(frame: Frame, records: Sequence[str]) -> Array:

@@ -1,8 +1,8 @@
 """Find the invalid cells of mesh components, replace them by NaN, and summarise the rest.
 
-A peak or a point source must not be taken for a fault, so a value counts as one only if a wide
-gap separates it from all others. Ordinary fields cost a minimum, a maximum and a sample of a few
-hundred cells. See docs/input-formats.md#invalid-values for the rules.
+A peak or a point source must not be taken for a fault, so a value counts as one only if it is
+extreme in itself, and far from all others. Ordinary fields cost a minimum, a maximum and a sample
+of a few hundred cells. See docs/input-formats.md#invalid-values for the rules.
 """
 
 from __future__ import annotations
@@ -15,18 +15,12 @@ from typing import NamedTuple
 import numpy as np
 
 from workflow.data.arrays import scans, scratch
+from workflow.data.arrays.huge_cells import huge_cells
+from workflow.data.fill_values import LARGEST, MIN_FILL, NETCDF_FILL, is_usual_fill, may_be_fill
 from workflow.data.types import Array, FieldSummary, Frame, Unit
-from workflow.data.windows.division import MIN_FILL
 
-NETCDF_FILL = 9.969209968386869e36
-LARGEST = float(np.finfo(np.float32).max)
-USUAL_FILLS = (
-    *(-999.0, -999.9, -999.99, -9999.0, -9999.9, -9999.99, -99999.0, -999999.0, 9999.0, 99999.0),
-    *(-32768.0, -32767.0, 32767.0, 65535.0, NETCDF_FILL, LARGEST, -LARGEST),
-)
-FILL_GAP = 1e4  # any other fill value is at least MIN_FILL, and this many times the rest
-GAP = 1e3  # of outliers over the rest
-SPARSE_GAP = 1e9  # the same, if most of the rest is negligible
+FILL_GAP = 1e4  # of an unusual fill value over the rest
+ABSURD = 2.0**24  # an outlier's least size and lead, at which float32 loses all other cells
 COMPLEX_NAN = complex(math.nan, math.nan)  # each part becomes a channel
 SAMPLED = 251  # cells that show what is usual
 MIN_CELLS = 8  # fewer cannot show it
@@ -192,12 +186,14 @@ def _without(values: Array, value: float) -> _Masked:
 
 def _without_fill(values: Array, value: float, sample: Array) -> _Masked | None:
     """Mask an extreme value if it is a fill value. `sample` has sorted ones in between."""
-    if not MIN_FILL <= abs(value) < math.inf:
+    if not (MIN_FILL <= abs(value) < math.inf and may_be_fill(value)):
         return None
-    if any(math.isclose(value, usual, rel_tol=1e-6) for usual in USUAL_FILLS):
+    if is_usual_fill(value):
         masked = _without(values, value)
         low, high = masked.rest[:2] if masked.rest.invalid < values.size else (0.0, 0.0)
-        apart = min(abs(value - low), abs(value - high)) > (high - low) / 10
+        rare = len(sample) // 32  # cells at each end, which may be far from the others
+        spread = sample[-1 - rare] - sample[rare] if rare else high - low
+        apart = min(abs(value - low), abs(value - high)) > spread / 10
         return masked if apart and (low < high or not 0 < value < NETCDF_FILL / 2) else None
     if len(sample) < MIN_CELLS or max(-sample[0], sample[-1]) * FILL_GAP > abs(value):
         return None
@@ -213,46 +209,18 @@ def _without_fill(values: Array, value: float, sample: Array) -> _Masked | None:
 
 
 def _outliers(values: Array, low: float, high: float, sample: Array) -> Array | None:
-    """Return the cells, at most 1% or three, that a wide gap separates from the rest."""
+    """Return the few cells that are infinite, or too large to be results of the solver."""
     if values.size < MIN_CELLS:
         return None
-    most = min(max(3, values.size // 100), values.size // 4)
     if math.isinf(low) or math.isinf(high):
         infinite: Array = np.isinf(values)
+        most = min(max(3, values.size // 100), values.size // 4)
         return infinite if np.count_nonzero(infinite) <= most else None
-    count = len(sample)
-    centre = float(sample[count // 2]) if count else min(low, high, key=abs)
-    usual = float(sample[-1 - count // 8] - sample[count // 8]) / 2 if count else 0.0
-    top = max(high - centre, centre - low)
-    if top <= GAP * usual:
+    usual = float(sample[-1 - len(sample) // 8] - sample[len(sample) // 8]) if len(sample) else 0.0
+    if high - low < ABSURD * max(1.0, usual / 2):
         return None
-    if _is_peak(values, high if high - centre == top else low, centre):
-        return None
-    distance = scratch.elementwise(lambda own: np.abs(own - centre), values)
-    if scratch.count(lambda own: own > top / GAP, distance) > most:
-        return None
-    far = distance[distance > usual]
-    if len(far) > most:
-        far = np.partition(far, -most - 1)[-most - 1 :]
-    else:
-        far = np.append(far, usual)
-    far = np.sort(far).astype(np.float64)
-    gaps = np.where(far[:-1] <= GAP * usual, GAP, SPARSE_GAP)
-    beyond = far[1:][(far[1:] > gaps * far[:-1]) & (far[:-1] > 0)]
-    return np.asarray(distance >= beyond[-1]) if len(beyond) else None
-
-
-def _is_peak(values: Array, extreme: float, centre: float) -> bool:
-    """Return whether the values fall off gradually on both sides of an extreme one."""
-    is_extreme = scratch.elementwise(lambda own: own == extreme, values)
-    *row, at = np.unravel_index(np.argmax(is_extreme), values.shape)
-    line = np.abs(values[tuple(row)].astype(np.float64) - centre)
-    for side in (line[at:][:4], line[: at + 1][::-1][:4]):
-        lower = side[side < line[at]]
-        gradual = lower[0] * GAP > line[at] if len(lower) else len(side) < 4
-        if not gradual or (np.diff(side) > 0).any():
-            return False
-    return len(line) >= MIN_CELLS
+    found = huge_cells(values, ABSURD)
+    return found.cells if found and found.least >= ABSURD else None
 
 
 def _oscillates(values: Array, span: float) -> bool:

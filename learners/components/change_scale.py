@@ -37,6 +37,13 @@ def update_change_scale(network: nn.Module, change: Tensor, valid: Tensor | None
     mean_square.lerp_(squares, 1 / count)
 
 
+def forget_change_scale(network: nn.Module) -> None:
+    """Let the next batch replace the typical change, if the network has one."""
+    buffer = dict(network.named_buffers(recurse=False)).get(BUFFER)
+    if buffer is not None and not is_lazy(buffer):
+        buffer[1] = 0
+
+
 def _buffer(network: nn.Module, channels: int) -> Tensor:
     buffer = network.get_buffer(BUFFER)
     if is_lazy(buffer):

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from learners.data.huge_cells import with_huge_cells_masked
 from learners.data.prefetch import DeviceCopy
 from learners.inference import self_check
 from learners.networks import (
@@ -196,6 +197,8 @@ class ModelReplica:
         step: int | None = None,
     ) -> Any:
         """Return the model's input tensors; raise DataError if an array is invalid."""
+        if ModelAttributes(self._model).input_frames and (masked := with_huge_cells_masked(arrays)):
+            arrays, copies = {**arrays, **masked}, None
         return model_tensors(
             self._model,
             arrays,

@@ -11,6 +11,7 @@ from typing import Any
 from safetensors import SafetensorError, safe_open
 from torch import nn
 
+from learners.components.change_scale import forget_change_scale
 from learners.inference.self_check import difference
 from learners.networks import build_network, on_cpu
 from learners.replica.state_files import read_state
@@ -51,6 +52,8 @@ def load_initial_weights(model: Any, network: nn.Module) -> None:
         _load_source(copy_network(network), attributes.init_from)
     else:
         load_pretrained(network, attributes.init_from, strict=attributes.init_strict)
+    if getattr(model, "keep_statistics", None) is False:
+        forget_change_scale(network)
 
 
 def load_pretrained(network: nn.Module, source: str, *, strict: bool = True) -> None:

@@ -51,7 +51,7 @@ def test_extremes_and_moments_equal_those_of_extended_precision(dtype, offset, s
         values[:: len(values) // scans.SAMPLED | 1] = np.nan
     valid = values[~np.isnan(values)].astype(np.longdouble)
     assert scans.extremes(values) == (valid.min(), valid.max(), len(values) - len(valid))
-    found = scans.moments(values)
+    found = scans.measure(values)[1]
     assert found.mean == pytest.approx(float(valid.mean()), rel=1e-12, abs=0)
     assert found.variance == pytest.approx(float((valid - valid[0]).var()), rel=1e-10, abs=0)
 
@@ -168,7 +168,7 @@ def test_joined_channels_keep_their_measurements(monkeypatch):
         highest = [scans.extremes(field).high for field in fields]
         monkeypatch.setattr(scans.kernels(), "scan", None)
         joined = meshes.narrowed([(field[None], 1.0) for field in fields])
-        variances = [scans.moments(channel).variance for channel in joined]
+        variances = [scans.measure(channel)[1].variance for channel in joined]
     assert highest == joined.max(axis=(1, 2)).tolist()
     assert variances == pytest.approx(joined.var(axis=(1, 2), dtype="f8"))
 

@@ -18,7 +18,7 @@ import re
 import reprlib
 import types
 import typing
-from annotationlib import Format
+from annotationlib import Format, ForwardRef
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -589,7 +589,7 @@ def _plain(value: Any, where: str) -> Any:
 
 def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
     """Create a dataclass from plain values, validating each against the type of its field."""
-    hints = typing.get_type_hints(factory)
+    hints = typing.get_type_hints(factory, format=Format.FORWARDREF)
     known = {f.name: f for f in dataclasses.fields(factory) if f.init}
     for key in values:
         if key not in known:
@@ -616,6 +616,8 @@ def construct(factory: type[Any], values: Mapping[str, Any], where: str) -> Any:
 
 
 def _field(hint: Any, value: Any, where: str, default: Any) -> Any:
+    if _is_unresolved(hint):
+        hint = Any
     if Call in (options := _options(hint)):
         return None if value is None and type(None) in options else Call.of(value, where)
     if isinstance(value, Mapping) and "use" in value:
@@ -635,6 +637,12 @@ def _field(hint: Any, value: Any, where: str, default: Any) -> Any:
         raise ConfigError(
             f"{where}: must be a plug-in with a 'use' key (got {show(value)})."
         ) from e
+
+
+def _is_unresolved(hint: Any) -> bool:
+    """Return whether a type hint has a name that only a type checker imports."""
+    parts = hint if isinstance(hint, list) else typing.get_args(hint)
+    return isinstance(hint, ForwardRef) or any(map(_is_unresolved, parts))
 
 
 def _dataclass_in(hint: Any) -> type[Any] | None:

@@ -15,11 +15,16 @@ from workflow.data.abilities.source_abilities import member_of
 from workflow.data.arrays.ranges import Draw
 from workflow.data.protocols import Arrival
 from workflow.data.types import Box, Domain, Dropped, Frame
+from workflow.errors import DataError
 
 Tiles = Mapping[str, int]  # position axis -> number of tiles
 WHOLE: Tiles = {"x": 1}
 Cells = tuple[slice, ...]  # along each axis of an array
 SLAB_CELLS = 2**21
+
+
+class TilesError(DataError):
+    """The data cannot be divided as `source.tiles` asks."""
 
 
 def make_tiles(domain: Domain | None, tiles: Tiles) -> tuple[Box, ...]:

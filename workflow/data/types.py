@@ -24,7 +24,8 @@ from workflow.data.arrays.digests import digest_of
 from workflow.data.arrays.stored import is_stored
 
 Array = NDArray[Any]
-DropKind = Literal["defect", "non_finite", "error", "misdeclared", "empty", "no_window"]
+DropKind = Literal["defect", "non_finite", "error", "misdeclared", "empty", "land", "no_window"]
+QUIET: tuple[DropKind, ...] = ("land", "no_window")  # these cause no warning
 
 DIMENSIONLESS = (0.0,) * 7
 LENGTH = (1.0, 0.0, 0.0, 0.0, 0.0, 0.0, 0.0)
@@ -110,6 +111,7 @@ class Unit:
         weighting_power: Power of `weighting` that scales a particle's value to the macro-particle.
         time_offset: Offset from the iteration's time, in time steps.
         label: The unit as text, if a file without openPMD metadata states one, such as "degC".
+        summed: Whether values are sums over the interval between outputs.
     """
 
     si: float
@@ -118,6 +120,7 @@ class Unit:
     weighting_power: float = 0.0
     time_offset: float = 0.0
     label: str = ""
+    summed: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -316,7 +319,7 @@ class FieldSummary(NamedTuple):
         fill_values: The fill values among them, in SI units.
         outlier: The largest outlier among them, or 0.
         oscillates: Whether neighbouring cells alternate, as in a numerical instability.
-        trusted: Whether the user has turned the detection of outliers off.
+        trusted: Whether the user has turned the detection of invalid values off.
         checksum: CRC-32 of a field that is not predicted, to notice when it changes.
     """
 
@@ -397,6 +400,7 @@ class Frame(_ReadOnlyArrays):
         fingerprint: Of its values as they were read, once the transforms have begun; see
             `workflow.scoring.fingerprints`.
         connectivity: A checksum of the edges, after `transforms.graph:Graph`.
+        follows_restart: Whether the previous output may be of another attempt of the solver.
     """
 
     stream: str
@@ -417,6 +421,7 @@ class Frame(_ReadOnlyArrays):
     fingerprint: int = field(default=0, repr=False, compare=False)
     connectivity: int = field(default=0, repr=False, compare=False)
     date: str = field(default="", repr=False)
+    follows_restart: bool = field(default=False, repr=False, compare=False)
 
     @property
     def key(self) -> Key:
@@ -431,7 +436,7 @@ class Dropped:
         key: The discarded box.
         by: Name of the component that discarded it.
         reason: Why it was discarded.
-        kind: What Billow acts on. "empty" and "no_window" are no faults of the data.
+        kind: What Billow acts on. "empty", "land" and "no_window" are no faults of the data.
     """
 
     key: Key

@@ -79,6 +79,7 @@ class SampleCounter:
         ordinal = self.ordinal(stamp)
         if stamp.member is None and stamp.iteration in self._selector.known:
             self.counts.dropped["its step number is repeated", "defect"] += 1
+            self.end_windows(stamp)
             return False
         is_usable = not self._missing(records)
         held_out = is_usable and self._holds_out(stamp)

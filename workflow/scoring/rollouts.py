@@ -83,6 +83,7 @@ class RolloutEvaluator:
         history: Frames of the target at the start of "input".
         horizon: Steps after which a rollout restarts from the truth.
         unforced: Whether inputs that are uniform in space change linearly between samples.
+        is_steady: Whether the given inputs are known never to change.
         extremes: The lowest and highest value of each channel in training, if they are known.
         restarts: The trajectories and positions at which a further rollout begins.
         apart: Whether the trajectories are too short and too random to show a trend.
@@ -104,6 +105,7 @@ class RolloutEvaluator:
         history: int,
         horizon: int = FURTHEST,
         unforced: bool = True,
+        is_steady: bool = False,
         extremes: Array | None = None,
         restarts: Iterable[tuple[Hashable, int]] = (),
         apart: bool = False,
@@ -131,7 +133,7 @@ class RolloutEvaluator:
         self._watch = RangeWatch(extremes, FLOOR * scales.spread if scales else None)
         self._floors = SpreadFloors(scales, is_table=is_table)
         self._running: dict[Hashable, list[SampleRollout]] = {}
-        self._forcing = _Forcing(unforced=unforced)
+        self._forcing = _Forcing(unforced=unforced, is_steady=is_steady)
         self._states = StoredStates()
         self.work = 0
         self._errors = defaultdict[int, list[Array]](list)  # by steps: (3, channels)
@@ -334,10 +336,11 @@ class _Forcing:
     Equal inputs of two distant samples prove nothing if a cycle may lie between them.
     """
 
-    def __init__(self, *, unforced: bool) -> None:
+    def __init__(self, *, unforced: bool, is_steady: bool) -> None:
         self._unforced = unforced
         self.latest: dict[Hashable, tuple[int, int]] = {}  # position and checksum, by trajectory
-        self._has_evidence = self._changes = False
+        self._has_evidence = is_steady
+        self._changes = False
 
     @property
     def is_steady(self) -> bool:

@@ -22,10 +22,11 @@ class Symptom(StrEnum):
 
 def symptoms_of(prediction: Array, truth: Array) -> set[Symptom]:
     """Examine the channel of a prediction (channels, *grid) that has the largest relative error."""
-    if any(np.isnan(own - true).all() for own, true in zip(prediction, truth, strict=True)):
+    valid = [i for i, true in enumerate(truth) if not np.isnan(true).all()]
+    if not valid or any(np.isnan(prediction[i] - truth[i]).all() for i in valid):
         return set()
-    relative = [*map(_relative_error, prediction, truth)]
-    channel = int(np.nan_to_num(relative, posinf=0).argmax())
+    relative = [_relative_error(prediction[i], truth[i]) for i in valid]
+    channel = valid[np.nan_to_num(relative, posinf=0).argmax()]
     error = prediction[channel].astype(np.float64) - truth[channel]
     found = {Symptom.ROUGHNESS} if is_rougher(prediction[channel], truth[channel]) else set()
     if np.nanmean(error) ** 2 > DRIFT_SHARE**2 * np.nanmean(error**2):

@@ -69,6 +69,13 @@ class BoxSet:
                 yield Key(stream, iteration, number * SPAN + lowest.bit_length() - 1)
                 left ^= lowest
 
+    def indices(self) -> int:
+        """Return a number with one bit for the index of each box, of whichever iteration."""
+        bits = 0
+        for (_, _, number), mask in self.masks.items():
+            bits |= mask << number * SPAN
+        return bits
+
     def __len__(self) -> int:
         return sum(map(int.bit_count, self.masks.values()))
 

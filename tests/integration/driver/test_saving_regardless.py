@@ -2,7 +2,6 @@
 
 import os
 import signal
-import tempfile
 import threading
 import time
 from contextlib import suppress
@@ -56,7 +55,7 @@ def test_a_run_that_cannot_write_stops_and_leaves_its_weights_elsewhere(
     wave_config, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(storage, "PATIENCE_S", 0.0)
-    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("HOME", str(tmp_path))
     before_step(monkeypatch, 1, (tmp_path / "run" / "checkpoints").touch)
     endless = "limits.max_steps=null", "limits.steps_after_end=1000000"
     with pytest.raises(RunFailed, match="has not been able to write a checkpoint"):

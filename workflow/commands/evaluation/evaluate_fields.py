@@ -89,6 +89,7 @@ class _Data:
     stride: int
     is_test: bool  # other data than the run's validation samples
     are_whole_outputs: bool = False  # in place of patches
+    is_steady: bool = False  # see `Spacing`
     lacks_whole_outputs: bool = False  # because the run has read only parts
     restarts: Sequence[Any] = ()
     apart: bool = False
@@ -175,6 +176,7 @@ def evaluate_fields(
         on_progress=lambda line: screen.turn(lambda: line),
         baselines=config.validation.baselines,
         interpolate=data.interpolate,
+        is_steady=data.is_steady,
         periodic=periodic if has_grid else None,
         is_table=has_table(chain),
         scales=scales,
@@ -270,6 +272,7 @@ def _select_data(
         restarts=further_starts(steps),
         apart=spacing.apart,
         interpolate=spacing.unforced,
+        is_steady=spacing.is_steady,
     )
 
 
@@ -474,5 +477,6 @@ def _steps_of(
         samples = series.samples(pipeline)
         first = iter([*itertools.islice(samples, 1)])  # with which a time step is inferred
         spacing = sample_spacing(tables, pipeline.windows, pipeline.contract)
+        series.report.stride = spacing.stride
         for step in place_steps(itertools.chain(first, samples), spacing):
             yield step._replace(simulation=(i, step.simulation), trajectory=(i, step.trajectory))

@@ -26,7 +26,7 @@ def with_simulation(cost: StepCost, reports: Sequence[ReadReport], trained: Trai
     If the run has compared its own times, both are quoted, so that there is only one factor.
     """
     if paces := _paces(reports):
-        return cost.with_paces(paces, cost.outputs)
+        return replace(cost, outputs=reports[-1].stride).with_paces(paces, reports[-1].stride)
     summary = None if trained.checkpoint.is_file() else read_summary(trained.folder)
     of_run = StepCost.from_stored((summary or {}).get("cost"))
     if of_run is None or (of_run.grid, of_run.outputs) != (cost.grid, cost.outputs):

@@ -105,6 +105,7 @@ class _BoxState:
     outputs: OutputPeriod = field(default_factory=OutputPeriod)
     codec: ChangeCodec = field(default_factory=ChangeCodec)
     forecast: _Forecast | None = None
+    has_had_sample: bool = False
 
 
 class InferenceActor:
@@ -130,7 +131,6 @@ class InferenceActor:
         self._pipeline = Pipeline(for_trained_model(stages), seed=self._seed, contract=contract)
         if windows := self._pipeline.windows:
             windows.growth = None  # a simulation that blows up is to be scored as an anomaly
-        self._stride = windows.stride if windows else 1
         self._boxes: dict[int, _BoxState] = {}
 
     def load(self, path: Path) -> None:
@@ -145,9 +145,8 @@ class InferenceActor:
         for message in messages:
             index = message.header.box.index
             if index not in self._boxes:
-                self._boxes[index] = _BoxState(
-                    self._pipeline.with_seed(self._seed), MemoryStates(self._stride)
-                )
+                pipeline = self._pipeline.with_seed(self._seed)
+                self._boxes[index] = _BoxState(pipeline, MemoryStates())
             state = self._boxes[index]
             frame = replace(message.header, arrays=state.codec.decode(message.changes))
             results.append(self._process(state, frame, skip_every))
@@ -163,11 +162,15 @@ class InferenceActor:
             windows = chains.time_windows(chain)
             if windows and windows.other_step:
                 raise DataError(windows.step_mismatch())
+            state.memories.stride = windows.stride if windows else 1
         memory = self._predictor.memory
         if memory and isinstance(made, Sample) and TARGET in made.arrays:
             made = state.memories.with_state(made, memory, advance=True)
         if skip_every is None:
             return BoxResult()
+        state.has_had_sample |= isinstance(made, Sample)
+        if isinstance(made, Dropped) and made.kind == "land" and state.has_had_sample:
+            return BoxResult(anomaly=math.inf, reason=made.reason)
         invalid = self._invalid(made, frame if isinstance(prepared, Dropped) else prepared)
         if invalid:
             return BoxResult(anomaly=math.inf, reason=invalid)

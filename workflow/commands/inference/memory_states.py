@@ -28,8 +28,8 @@ class MemoryStates:
     new one starts. Each member has `stride` states, which take turns.
     """
 
-    def __init__(self, stride: int) -> None:
-        self._stride = stride
+    def __init__(self) -> None:
+        self.stride = 1
         self._states: dict[int, list[_State]] = {}  # by member, or -1
 
     @property
@@ -47,7 +47,7 @@ class MemoryStates:
         if advance:
             values = memory.advance(state.values, np.asarray(sample.arrays[TARGET])[None])
             others = [other for other in states if other is not state]
-            states[:] = [*others, _State(values, state.frames + 1)][-self._stride :]
+            states[:] = [*others, _State(values, state.frames + 1)][-self.stride :]
         if state.frames < memory.frames:
             return Dropped(key=sample.key, by="NextStep", reason=FILLING, kind="no_window")
         whole = np.concatenate([state.values[0], inputs[channels:]])

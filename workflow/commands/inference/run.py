@@ -21,6 +21,7 @@ from workflow.commands.inference.pool import ActorPool
 from workflow.commands.inference.source import WAIT_S, IterationQueue, Source, Work
 from workflow.commands.inference.weights import RunWeights
 from workflow.data.protocols import Transform
+from workflow.data.types import QUIET
 from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.local.pipeline import DropReport
@@ -90,7 +91,7 @@ class Summary:
                 self.worst = max(self.worst or scored, scored)
             if reason := result.reason:
                 new = (reason, result.kind) not in self.reasons and len(self.reasons) < REASONS
-                if new and result.kind != "no_window":
+                if new and result.kind not in QUIET:
                     log.warning(
                         "Iteration %d, box %d has no prediction: %s", number, box.index, reason
                     )

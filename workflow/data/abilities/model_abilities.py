@@ -202,6 +202,11 @@ class ModelAttributes:
         return getattr(self._model, "keeping", None)
 
     @property
+    def input_frames(self) -> int:
+        """The frames of the target with which "input" begins, if the model uses them as such."""
+        return int(getattr(self._model, "input_frames", 0))
+
+    @property
     def init_strict(self) -> bool:
         """Whether all of them must match its network."""
         return bool(getattr(self._model, "init_strict", True))

@@ -107,9 +107,9 @@ def copy(values: Array, out: Array) -> None:
         _remember(results, out.reshape(-1), _measured(values))
 
 
-def moments(values: Array) -> Moments:
-    """Return the moments of values with the compiled kernel, in float64."""
-    return _measured(values if values.dtype in FLOATS else values.astype(np.float64))[1]
+def measure(values: Array) -> tuple[Extremes, Moments]:
+    """Return the extremes and the moments of values with the compiled kernel, in float64."""
+    return _measured(values if values.dtype in FLOATS else values.astype(np.float64))
 
 
 @contextmanager

@@ -41,7 +41,7 @@ def create(shape: Sequence[int], dtype: DTypeLike) -> Array:
     except OSError as e:
         raise StreamError(
             f"A large output needs {size / 2**30:.2g} GiB more in {tempfile.gettempdir()}: "
-            f"{e.strerror}. Set TMPDIR to a folder with room for it."
+            f"{e.strerror}. Set TMPDIR to a folder with room for about ten whole outputs."
         ) from e
     memory.path = f"/proc/{os.getpid()}/fd/{kept}"
     weakref.finalize(memory, os.close, kept)
@@ -57,6 +57,12 @@ def _file_of(array: object) -> _File | None:
 def on_disk(*arrays: Any) -> bool:
     """Return whether any of these is more than a block of an array from `create`."""
     return any(_file_of(array) is not None and array.size > BLOCK for array in arrays)
+
+
+def fills_file(array: Array) -> bool:
+    """Return whether an array is on disk, and keeps no other values alive there."""
+    file = _file_of(array)
+    return file is not None and array.flags.c_contiguous and array.nbytes == len(file)
 
 
 def empty(shape: Sequence[int], dtype: DTypeLike, *, like: Sequence[object]) -> Array:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from workflow.data.arrays import huge_cells as huge
 from workflow.data.arrays import scans, scratch
 from workflow.data.arrays.scans import BLOCK as BLOCK
 
@@ -289,7 +290,8 @@ def channel_moments(array: Array | StoredArray) -> NDArray[np.float64]:
     """Return each channel's mean and sum of squared deviations, (2, channels).
 
     Of a stored array (channels, *grid), only pieces that were not yet measured are fetched. Cells
-    that are NaN count as if they had the mean and variance of the others.
+    that are NaN or `huge_cells` count as if they had the mean and variance of the others. Both
+    moments are NaN for a channel without a valid cell.
     """
     if isinstance(array, StoredArray):
         return np.concatenate(
@@ -310,17 +312,33 @@ def _moments(array: Array) -> tuple[NDArray[np.float64], int]:
     cells = array.reshape(len(array), -1)
     count = cells.shape[1]
     if count > BLOCK:
-        mean, variance, invalid = np.array([scans.moments(values) for values in cells]).T
+        low, high, _, mean, variance, invalid = np.array([*map(_scanned, cells)]).T
         non_finite = int(invalid.sum()) if np.isfinite(mean).all() else count_non_finite(array)
-        return np.array([mean, variance * count]), non_finite
-    mean = cells.sum(axis=1, dtype=np.float64) / count
-    deviations = cells - mean[:, None]
-    variance = np.square(deviations, out=deviations).sum(axis=1) / count
-    if math.isfinite(sum(mean.tolist())):
-        return np.array([mean, variance * count]), 0
-    for channel in np.flatnonzero(np.isnan(mean)):
-        valid = cells[channel][~np.isnan(cells[channel])].astype(np.float64)
-        if len(valid):
-            mean[channel] = valid.mean()
-            variance[channel] = valid.var()
-    return np.array([mean, variance * count]), count_non_finite(array)
+        largest = np.square(np.maximum(high - mean, mean - low))
+    else:
+        mean, variance, largest = _small_moments(cells)
+        non_finite = invalid = 0
+        if not math.isfinite(sum(mean.tolist())):
+            is_nan = np.isnan(cells)
+            non_finite, invalid = count_non_finite(array), is_nan.sum(axis=1)
+            for i in np.flatnonzero((invalid > 0) & (invalid < count)):
+                mean[i], variance[i], largest[i] = _small_moments(cells[i][~is_nan[i]])
+    holds_variance = 2 * huge.MOST * largest > variance * (count - invalid)  # one cell does
+    for i in np.flatnonzero(holds_variance):
+        if found := huge.huge_cells(cells[i]):
+            mean[i], variance[i], _ = _small_moments(cells[i][~(found.cells | np.isnan(cells[i]))])
+    return np.array([mean, variance * count]), non_finite
+
+
+def _scanned(values: Array) -> tuple[float, ...]:
+    extremes, moments = scans.measure(values)
+    return *extremes, *moments
+
+
+def _small_moments(cells: Array) -> tuple[Array, Array, Array]:
+    """Return the mean, the variance and the largest squared deviation along the last axis."""
+    count = cells.shape[-1]
+    mean = cells.sum(axis=-1, dtype=np.float64) / count
+    squares = cells - mean[..., None]
+    np.square(squares, out=squares)
+    return mean, squares.sum(axis=-1) / count, squares.max(axis=-1, initial=0)

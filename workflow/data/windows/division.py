@@ -8,15 +8,14 @@ growth of each field, its range and its fill values. Most iterations change that
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from workflow.data.fill_values import MIN_FILL
 from workflow.data.types import Array, Box, FieldSummary, Frame, Member
 from workflow.data.windows.period import Instant
 from workflow.data.windows.steps import POSITIONS
-
-MIN_FILL = 999.0  # a smaller fill value could be the data of another field
 
 Place = tuple[int, int]  # the member, or -1, and the box
 
@@ -156,7 +155,7 @@ class Outline:
         envelope = []
         for of_field in zip(*(outline.envelope for outline in known), strict=True):
             lows, highs, oscillations = zip(*of_field, strict=True)
-            envelope.append((min(lows), max(highs), any(oscillations)))
+            envelope.append((_least(lows), -_least(-high for high in highs), any(oscillations)))
         large_ends = [end for outline in known for end in outline.large_ends]
         return Outline(known[0].contents, examples, envelope, large_ends)
 
@@ -184,10 +183,15 @@ class Outline:
         )
 
 
+def _least(values: Iterable[float]) -> float:
+    """Return the minimum without NaN, which stands for a box without a valid cell."""
+    return min((value for value in values if not math.isnan(value)), default=math.nan)
+
+
 def _outline_of(frame: Frame) -> Outline | None:
     fields = frame.summaries.values()
     ends = [end for field in fields for end in (field.low, field.high)]
-    if not all(map(math.isfinite, ends)):
+    if any(map(math.isinf, ends)):
         return None
     trusted = tuple((path, field.trusted) for path, field in frame.summaries.items())
     kind = tuple((field.invalid > 0, field.fill_values, bool(field.outlier)) for field in fields)

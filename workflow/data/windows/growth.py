@@ -16,6 +16,7 @@ from workflow.data.types import FieldSummary
 
 FAST = 10.0  # growth in the later half of a simulation
 FAR = 2.0**24  # a lead at which all other data is lost in the rounding of float32
+CALM = 1.0  # a smaller amplitude may be that of a field at rest, so no jump is measured from it
 RISE = 1.1  # a smaller change of the amplitude is not recorded
 QUIET = 3  # outputs that establish what is usual
 FINISHED = 32  # members that are remembered for comparison
@@ -75,7 +76,7 @@ class GrowthMonitor:
             own = own._replace(iteration=iteration, age=own.age + 1)
         amplitude = max(field.high - own.centre, own.centre - field.low)
         fault = ""
-        if own.age >= QUIET and amplitude > FAR * max(own.peak, own.jump) and own.peak:
+        if own.age >= QUIET and amplitude > FAR * max(own.peak, own.jump, CALM) and own.peak:
             self._fields[member, path] = own._replace(jump=amplitude)
             return f"is suddenly over {FAR:.2g} times larger"
         # An output has one rise, to its largest amplitude, in whichever order its boxes come.

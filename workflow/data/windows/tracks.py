@@ -6,7 +6,7 @@ import copy
 import json
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -14,9 +14,9 @@ import numpy as np
 
 from workflow.data.arrays import stored
 from workflow.data.contract import DataContract
+from workflow.data.fill_values import MIN_FILL
 from workflow.data.types import Array, DropKind, Dropped, FieldSummary, Frame, Member
 from workflow.data.windows.division import (
-    MIN_FILL,
     Findings,
     GivenField,
     Outline,
@@ -24,6 +24,7 @@ from workflow.data.windows.division import (
     Place,
     Tracks,
 )
+from workflow.data.windows.forcing import over_step
 from workflow.data.windows.growth import GrowthMonitor
 from workflow.data.windows.period import Instant, ModelStep, instant_of
 from workflow.data.windows.steps import POSITIONS
@@ -46,6 +47,7 @@ NO_STEP = (
     f"{NO_WINDOW}: no interval between outputs has repeated yet (for irregular outputs, set "
     "NextStep's 'period', 'interval_s' or 'tolerance')"
 )
+LAND = "the box has no valid cell"
 MOVED = "the box has changed its place or size"
 GAP = (
     "it does not follow the previous output at the model's interval; if no output is missing, set "
@@ -56,6 +58,7 @@ OTHER_MESH = (
     "layout their global numbers as 'id'"
 )
 MESH = -1  # begins the corner of a mesh
+MASKED = "Cells that are NaN or declared as missing are masked in statistics, loss and metrics."
 KEEP = "to keep such values, put {use: transforms.fields:Mask, detect: false} first"
 NAME_FILL = "Put {use: transforms.fields:Mask, fill_value: ...} first, with the stored value"
 
@@ -78,7 +81,9 @@ class TimeWindows:
         description: The parameters, what varies and what is masked: so far, or in the training.
         growth: Rejects outputs that blew up, unless it is None.
         no_masks: Why frames with invalid cells cannot be used, or "".
-        other_step: An interval that has repeated, while none was one model step.
+        stride: For a trained model, it follows the interval between the outputs.
+        model_step: That of a trained model, which is `stride` intervals.
+        other_step: An interval that has repeated, while none has divided the model's step.
     """
 
     def __init__(
@@ -95,7 +100,7 @@ class TimeWindows:
         self.length = length
         self.validation_length = validation_length or length
         self.history = length - 1 if history is None else history
-        self.stride = stride
+        self.stride = self._trained_stride = stride
         self.step = step
         self.prescribed_mesh = prescribed_mesh
         self._given = tuple(given)
@@ -105,6 +110,7 @@ class TimeWindows:
         self.growth: GrowthMonitor | None = GrowthMonitor()
         self.other_step: Instant | None = None
         self._stream = ""
+        self.model_step: Instant | None = None
         self._matched = False
         self._refused: Instant | None = None  # the first interval that the settings ruled out
         self._tracks: dict[Place, tuple[Output, ...]] = {}
@@ -130,19 +136,38 @@ class TimeWindows:
     def expect(self, contract: DataContract) -> None:
         """Take the time step and the description of a trained model, as far as it has them."""
         if contract.step:
-            self.step = self.step.fixed(Instant(*contract.step))
+            iterations, time_s = contract.step
+            self.step = self.step.fixed(Instant(iterations, time_s))
+            self.model_step = Instant(self.stride * iterations, self.stride * time_s)
         self.description = contract
+
+    def adopt(self, interval: Instant, frame: Frame) -> bool:
+        """Change to another interval if it divides a trained model's step. Return whether so."""
+        step = self.step.fixed(interval)
+        is_new = interval.iteration > 0 and not self.step.matches(interval)
+        if self.model_step is None or not is_new or not (stride := step.count(self.model_step)):
+            return False
+        if any(not self._is_given(path) for path, unit in frame.units.items() if unit.summed):
+            return False  # a sum over another interval is another quantity
+        self.step = step
+        self.stride = stride
+        self._tracks = {place: track[-1:] for place, track in self._tracks.items()}
+        return True
+
+    def _is_given(self, path: str) -> bool:
+        return any(_is_of(path, record) for record in self._given)
 
     def step_mismatch(self, found: Instant | None = None) -> str:
         """Return the error message for an interval, by default `other_step`."""
-        known = self.step.known
+        known = self.model_step
         found = found or self.other_step
         assert known is not None
         assert found is not None
         return (
-            f"The model was trained on outputs {known.time_s:g} s and {known.iteration} iterations "
-            f"apart, but these are {found.time_s:g} s and {found.iteration} iterations apart. "
-            "Write them at the model's time step."
+            f"The model advances {known.time_s:g} s and {known.iteration} iterations in a step, "
+            f"but these outputs are {found.time_s:g} s and {found.iteration} iterations apart. "
+            "Write them at an interval that divides the step, or for a predicted sum over time at "
+            "that of the training."
         )
 
     def add(
@@ -160,6 +185,8 @@ class TimeWindows:
         """
         given = given or {}
         place = self._enter(frame)
+        if frame.follows_restart:
+            self._interrupt(place)
         now = self._output(frame, place, np.empty(0))
         if place not in self._tracks:  # keeps the parameters, even if this output is not used
             self._tracks[place] = (now._replace(corner=[]),)
@@ -171,6 +198,10 @@ class TimeWindows:
         fields = [self._given_at(frame, place, name, given.get(name)) for name in self._given]
         if values is None:
             return _dropped(frame, f"{NO_WINDOW}: it has only given fields")
+        predicted = [path for path in frame.summaries if not self._is_given(path)]
+        if lacks_valid_cells(frame, predicted):
+            self._interrupt(place)
+            return _dropped(frame, LAND, "land")
         arrays = []
         for field in fields:
             if isinstance(field, str):
@@ -184,10 +215,10 @@ class TimeWindows:
 
     def _window(self, place: Place, now: Output, frame: Frame) -> list[Output] | Dropped:
         """Append an output to its track. Return the window that it ends, or why there is none."""
-        track, reason = self._continued(place, now, frame.dt_s)
+        track, reason = self._continued(place, now, frame)
         longest = max(self.length, self.validation_length)
         kept = now
-        if longest <= self.history + 1:  # only the given fields of targets are used
+        if longest <= self.history + 1 and self.stride == 1:  # only a target's are used
             kept = kept._replace(given=())
         if longest <= 1:  # no later window contains it
             kept = kept._replace(values=np.empty(0))
@@ -198,11 +229,30 @@ class TimeWindows:
         span = (length - 1) * self.stride  # outputs before this one
         if len(track) < span:
             return _dropped(frame, reason, "defect" if reason in (GAP, MOVED) else "no_window")
-        window = [*track[len(track) - span :], now][:: self.stride]
+        outputs = [*track[len(track) - span :], now]
+        window = outputs[:: self.stride]
         if not now.held_out and any(output.held_out for output in window):
             return _dropped(frame, HELD_OUT)
+        if self.history and max(self.stride, self._trained_stride) > 1:
+            for i in range(self.history, length):
+                step = self._over_step(outputs[(i - 1) * self.stride + 1 :][: self.stride], frame)
+                if step is None:
+                    return _dropped(frame, FILLING)
+                window[i] = step
         self._delivered = True
         return window
+
+    def _over_step(self, outputs: Sequence[Output], frame: Frame) -> Output | None:
+        """Return the last output of a step, with the forcing of all; None if any is lost."""
+        if any(len(output.given) < len(self._given) for output in outputs):
+            return None
+        summed = [path for path, unit in frame.units.items() if unit.summed]
+        factors: list[float | None] = []
+        for record in self._given:
+            is_summed = any(_is_of(path, record) for path in summed)
+            factor = self.stride / self._trained_stride if is_summed else 1.0
+            factors.append(factor if factor != 1 or record in self.description.varying else None)
+        return over_step(outputs, factors)
 
     def _unconfirmed_fill(self, frame: Frame, place: Place, given: Mapping[str, Array]) -> str:
         """Return why a frame is unusable if it may hold an unmasked fill value, or else ""."""
@@ -264,15 +314,16 @@ class TimeWindows:
         for path, field in frame.summaries.items():
             if field.invalid and self.no_masks:
                 return f"non-finite or invalid cells in '{path}', and {self.no_masks}"
-            if self.growth and not field.trusted:
+            if self.growth and not (field.trusted or math.isnan(field.low)):
                 fault = self.growth.fault(place[0], frame.iteration, path, field)
                 if fault:
                     faults.append(f"{who} is unstable: '{path}' {fault}; {KEEP}")
         if faults:
             return faults[0]
         for path, field in frame.summaries.items():
-            low, high = self._ranges.get(path, (field.low, field.high))
-            self._ranges[path] = min(low, field.low), max(high, field.high)
+            if not math.isnan(field.low):
+                low, high = self._ranges.get(path, (field.low, field.high))
+                self._ranges[path] = min(low, field.low), max(high, field.high)
             if field.invalid:
                 self._warn_invalid(frame, who, path, field)
         if not self.description.components:  # only that of a trained model has them
@@ -298,7 +349,7 @@ class TimeWindows:
             fill = _fill_among(ends, found)
             if not fill:
                 continue
-            if self._delivered or any(_is_of(path, record) for record in self._given):
+            if self._delivered or self._is_given(path):
                 raise ConfigError(
                     f"{fill:g} is a fill value at time {frame.time_s:g}, but earlier outputs of "
                     f"'{path}' were used with it as data. {NAME_FILL}, and start again; {KEEP}."
@@ -313,16 +364,20 @@ class TimeWindows:
         return {path: fill for path, fill in fills.items() if fill}
 
     def _warn_invalid(self, frame: Frame, who: str, path: str, field: FieldSummary) -> None:
-        causes = [f"the fill value {value:g}" for value in field.fill_values]
+        """Name each cause once, whichever fields it is in."""
+        causes = {f"{value:g}": f"the fill value {value:g}" for value in field.fill_values}
         if field.outlier:
-            causes.append(f"outliers up to {field.outlier:.3g}")
-        advice = f"; {KEEP}" if causes and not field.trusted else ""
-        self._warn(
-            f"invalid {path} {field.fill_values} {bool(field.outlier)}",
-            f"'{path}' of {who} has {field.invalid} invalid cell(s) in box {frame.box.index} at "
-            f"time {frame.time_s:g}: {' and '.join(causes) or 'NaN'}. Such cells are masked in "
-            f"statistics, loss and metrics{advice}.",
-        )
+            causes["outliers"] = f"outliers up to {field.outlier:.3g}"
+        if field.trusted or not causes:
+            self._warn("masked", MASKED)
+            return
+        for topic, cause in causes.items():
+            self._warn(
+                f"invalid {topic}",
+                f"'{path}' of {who} has {field.invalid} invalid cell(s) in box {frame.box.index} "
+                f"at time {frame.time_s:g}: {cause}. Such cells of any field are masked in "
+                f"statistics, loss and metrics; {KEEP}.",
+            )
 
     def _given_at(
         self, frame: Frame, place: Place, record: str, values: Array | None
@@ -369,7 +424,7 @@ class TimeWindows:
                     self.description = self.description.including(DataContract(varying=(name,)))
         return Output(at, _corner(frame), self.held_out, number, parameters, interval, values)
 
-    def _continued(self, place: Place, now: Output, dt_s: float) -> tuple[tuple[Output, ...], str]:
+    def _continued(self, place: Place, now: Output, frame: Frame) -> tuple[tuple[Output, ...], str]:
         """Return the earlier outputs that `now` continues, and the reason if they are too few."""
         track = self._tracks.get(place, ())
         if not track or now.interval is None or not self.history:
@@ -385,7 +440,11 @@ class TimeWindows:
             return (), f"{NO_WINDOW}: {OTHER_MESH}"
         if has_moved or last.values.shape != now.values.shape:
             return (), MOVED
-        self.step = self.step.after(now.interval, last.interval, dt_s)
+        has_repeated = self.step.same(now.interval, last.interval)
+        is_finer = has_repeated and before is not None and now.interval < before
+        if (is_finer or not self._delivered) and self.adopt(now.interval, frame):
+            before, track = self.step.known, track[-1:]
+        self.step = self.step.after(now.interval, last.interval, frame.dt_s)
         if before is not None and before != self.step.known:
             if self._delivered:
                 raise ConfigError(
@@ -567,6 +626,12 @@ class TimeWindows:
             raise CheckpointError(f"The checkpoint's time windows cannot be read: {e!r}.") from e
         if not stored.is_intact(state.values()):
             self.load_state(self.state())  # which leaves out what was lost
+
+
+def lacks_valid_cells(frame: Frame, paths: Iterable[str]) -> bool:
+    """Return whether there are such components, and none has a valid cell."""
+    lows = [frame.summaries[path].low for path in paths]
+    return bool(lows) and all(map(math.isnan, lows))
 
 
 def _read_track(track: Any, state: Mapping[str, Array], name: str) -> tuple[Output, ...]:

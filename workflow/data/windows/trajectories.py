@@ -34,6 +34,7 @@ class Spacing:
         history: The number of input frames.
         apart: Each sample is a trajectory of its own, as a random patch is.
         unforced: The inputs between two samples are known, because only the time changes.
+        is_steady: Nor is the time an input, so that the given inputs never change.
         prescribed_mesh: The motion of a mesh is known in advance.
         is_table: The cells are rows, and their step is only one part of the simulation's.
     """
@@ -43,6 +44,7 @@ class Spacing:
     history: int = 0
     apart: bool = False
     unforced: bool = False
+    is_steady: bool = False
     prescribed_mesh: bool = False
     is_table: bool = False
 

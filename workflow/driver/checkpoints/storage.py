@@ -73,18 +73,23 @@ class Storage:
             time.sleep(POLL_S)
 
     def save_elsewhere(self, step: int, write: Callable[[Path], Path]) -> None:
-        """Write weights that the run folder does not take to the temporary folder, if possible."""
+        """Write weights that the run folder does not take to another place, if possible.
+
+        The home folder comes first, because the end of a job may erase the temporary one.
+        """
         if step <= self._step_elsewhere:
             return
-        with suppress(OSError):
-            place = Path(tempfile.mkdtemp(prefix="billow-weights-"))
-            try:
-                path = write(place)
-            except CheckpointError:
-                place.rmdir()
+        for parent in (Path.home(), None):
+            with suppress(OSError):
+                place = Path(tempfile.mkdtemp(prefix="billow-weights-", dir=parent))
+                try:
+                    path = write(place)
+                except CheckpointError:
+                    place.rmdir()
+                    continue
+                self._step_elsewhere = step
+                log.error("The weights are in %s. Move it to %s.", path, self._checkpoints)
                 return
-            self._step_elsewhere = step
-            log.error("The weights are in %s. Move it to %s.", path, self._checkpoints)
 
     def _why_away(self) -> str:
         place = (

@@ -270,7 +270,8 @@ def _first_sample(plan: Plan, sizes: Sizes) -> Sample | str:
         if dropped is not None:
             _raise_cause(plan, dropped)
     if kind == "misdeclared":
-        raise ConfigError(f"The dry run failed in the transforms: {reason}.")
+        stage = "the transforms" if isinstance(frame, Frame) else "the source"
+        raise ConfigError(f"The dry run failed in {stage}: {reason}.")
     return f"the first outputs gave no sample ({reason})"
 
 

@@ -305,9 +305,9 @@ def _plan(config: Config) -> Plan:
     assignment = build_assignment(config.transforms.assignment)
     _check_memories(config, assignment, chain)
     normaliser = _optional(config.transforms.normaliser, Normaliser, "transforms.normaliser")
-    pretrained = adapt_to_pretrained(model, normaliser)
-    model, normaliser = pretrained.model, pretrained.normaliser
     schema = infer_source_schema(config, producer)
+    pretrained = adapt_to_pretrained(model, normaliser, chains.time_windows(chain), schema.outputs)
+    model, normaliser = pretrained.model, pretrained.normaliser
     config = with_source_defaults(config, schema)
     boxes = schema.boxes
     chains.check(chain, schema.records)
@@ -332,7 +332,7 @@ def _plan(config: Config) -> Plan:
     config = with_threads(with_step_limit(config, chain, schema))
     estimate = partial(estimate_length, config, chain, schema)
     config, length, auto_steps = with_schedule_length(config, estimate)
-    config = with_learning_rate(config, model)
+    config = with_learning_rate(config, model, has_other_step=pretrained.has_other_step)
     optimizer = _optimizer(config, gradients)
     if supports(learner, ChecksItself):
         learner.check(model, optimizer, **learner_options(config, learner.check))

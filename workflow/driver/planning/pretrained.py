@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import logging
-from collections.abc import Mapping
+import math
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median
 from typing import Any
 
 from workflow.data import plugins
@@ -13,14 +16,18 @@ from workflow.data.abilities.model_abilities import ModelAttributes, supports
 from workflow.data.constraints import check_scaling
 from workflow.data.contract import DataContract, channel_differences, differences
 from workflow.data.types import Array
+from workflow.data.windows import TimeWindows
+from workflow.data.windows.period import ANY_INTERVAL
 from workflow.data.windows.steps import INPUT, MESH, TARGET
 from workflow.driver.plugin_abilities import KeepsStatistics
 from workflow.errors import ConfigError
 from workflow.ingest.contracts import ContractCheck
+from workflow.streams.layouts.numbering import ListedOutput
 
 log = logging.getLogger(__name__)
 
 KEY = "learners.model.init_from"
+SAME_STEP = 0.1  # relative difference up to which the weights of a model fit another time step
 ONLY_WEIGHTS = "To take only its weights, set learners.model.keep_statistics=false."
 
 
@@ -33,16 +40,26 @@ class Pretrained:
         normaliser: Frozen, if there are `moments`.
         moments: The source's statistics, if they are kept.
         source: The source's `learners.replica.pretrained.pretrained_facts`, if it is Billow's.
+        has_other_step: Whether the source advances by another time than this run's model.
     """
 
     model: Any
     normaliser: Any
     moments: Mapping[str, Array] = dataclasses.field(default_factory=dict)
     source: Mapping[str, Any] | None = None
+    has_other_step: bool = False
 
 
-def adapt_to_pretrained(model: Any, normaliser: Any) -> Pretrained:
-    """Take over the statistics and the constants of a model's `init_from`, if it has one."""
+def adapt_to_pretrained(
+    model: Any,
+    normaliser: Any,
+    windows: TimeWindows | None = None,
+    outputs: Sequence[ListedOutput] = (),
+) -> Pretrained:
+    """Take over the statistics and the constants of a model's `init_from`, if it has one.
+
+    The run's time `windows` and its first `outputs`, if known, show whether it has another step.
+    """
     path = ModelAttributes(model).init_from
     asked = model.keep_statistics if supports(model, KeepsStatistics) else None
     source = None
@@ -64,13 +81,17 @@ def adapt_to_pretrained(model: Any, normaliser: Any) -> Pretrained:
             model = with_scaling(model, scaling)
     elif path and asked is None:
         _warn_of_other_function(model, normaliser)
+    has_other_step = bool(source and windows and _has_other_step(source, windows, outputs))
     keeps = asked
     if keeps is None:
         is_whole = ModelAttributes(model).init_strict
-        keeps = source is not None and is_whole and _can_keep(source, normaliser)
+        is_alike = is_whole and not has_other_step
+        keeps = source is not None and is_alike and _can_keep(source, normaliser)
     model = with_fields(model, keep_statistics=keeps)
     if not keeps or (normaliser is None and asked is None):
-        return Pretrained(model=model, normaliser=normaliser, source=source)
+        return Pretrained(
+            model=model, normaliser=normaliser, source=source, has_other_step=has_other_step
+        )
     if not hasattr(normaliser, "freeze_after"):
         raise ConfigError("learners.model.keep_statistics needs one of Billow's normalisers.")
     from learners.replica.pretrained import pretrained_moments
@@ -82,6 +103,20 @@ def adapt_to_pretrained(model: Any, normaliser: Any) -> Pretrained:
         moments=pretrained_moments(path or ""),
         source=source,
     )
+
+
+def _has_other_step(
+    source: Mapping[str, Any], windows: TimeWindows, outputs: Sequence[ListedOutput]
+) -> bool:
+    contract = DataContract.from_stored(source)
+    if not (contract.step and windows.history) or windows.step.tolerance == ANY_INTERVAL:
+        return False
+    _, trained_s = contract.step
+    intervals = [later.stamp.time_s - one.stamp.time_s for one, later in pairwise(outputs)]
+    listed_s = median([s for s in intervals if s > 0] or [trained_s])
+    interval_s = windows.step.interval_s or listed_s
+    ratio = windows.stride / (contract.stride or 1) * (interval_s / trained_s if trained_s else 1)
+    return not math.isclose(ratio, 1, rel_tol=SAME_STEP)
 
 
 def _warn_of_other_function(model: Any, normaliser: Any) -> None:
@@ -164,6 +199,7 @@ class PretrainedCheck:
         if self._keeps_statistics:
             found = [d._replace(doubt=d.doubt and f"{d.doubt} {ONLY_WEIGHTS}") for d in found]
         else:
+            found = [d for d in found if d.topic != "step"]  # the run learns its own
             found = [d._replace(doubt=d.doubt or "Its weights may be of no use.") for d in found]
         if refusal := self._check.judge(found):
             raise ConfigError(f"{KEY}: {refusal}. {ONLY_WEIGHTS}")

@@ -58,33 +58,36 @@ def _with_thread_count(config: Config, threads: int) -> Config:
     return config.model_copy(update={"learners": learners})
 
 
-def with_learning_rate(config: Config, model: Any) -> Config:
+def with_learning_rate(config: Config, model: Any, *, has_other_step: bool = False) -> Config:
     """Return the config with a number for `auto`. Warn of a rate that erases pretrained weights.
+
+    Weights for another time step need the rate of new ones.
 
     Raises:
         ConfigError: `auto` is given for another optimizer.
     """
     optimizer = config.learners.optimizer
     rate = optimizer.get("lr")
+    is_pretrained = bool(ModelAttributes(model).init_from) and not has_other_step
     if rate != AUTO:
         is_high = isinstance(rate, int | float) and rate > OTHER_RATE
-        if ModelAttributes(model).init_from and is_high and _uses_soap(config):
+        if is_pretrained and is_high and _uses_soap(config):
             log.warning(
                 "%s=%g can erase what the weights of init_from have learned. Set it to auto, "
                 "which gives %g.",
-                *(KEY, rate, _recommended_rate(config, model)),
+                *(KEY, rate, _recommended_rate(config, model, is_pretrained=True)),
             )
         return config
     if not _uses_soap(config):
         raise ConfigError(f"{KEY} can be auto only for learners.optimizers:Soap. Give a number.")
-    rate = _recommended_rate(config, model)
+    rate = _recommended_rate(config, model, is_pretrained=is_pretrained)
     learners = config.learners.model_copy(update={"optimizer": {**optimizer, "lr": rate}})
     return config.model_copy(update={"learners": learners})
 
 
-def _recommended_rate(config: Config, model: Any) -> float:
+def _recommended_rate(config: Config, model: Any, *, is_pretrained: bool) -> float:
     attributes = ModelAttributes(model)
-    if attributes.init_from:
+    if is_pretrained:
         return PRETRAINED_RATE if attributes.init_strict else OTHER_RATE  # some layers may be new
     traits = attributes.traits
     rate = traits.learning_rate or OTHER_RATE

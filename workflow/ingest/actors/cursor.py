@@ -6,6 +6,7 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -102,6 +103,7 @@ class StreamCursor:
         self._reported_state: StreamState | None = None
         self._numbers = Progressions()  # of the iterations seen
         self._repeats: Counter[int] = Counter()  # by iteration number
+        self._is_repeat = self._follows_repeat = False  # of the latest iteration
         self._boxes_seen = 0
         self._layout: tuple[Sequence[Box], SharedBoxes] = (), SharedBoxes()  # of the last iteration
         self._has_grid: set[bool] = set()  # over the tiled iterations so far
@@ -170,7 +172,9 @@ class StreamCursor:
         arrival = self.arrival = tiled(written, self._tiles)
         self._check_tiles(arrival)
         self.intervals.note(arrival)
-        if arrival.iteration in self._numbers:
+        self._follows_repeat = self._is_repeat
+        self._is_repeat = arrival.iteration in self._numbers
+        if self._is_repeat:
             self._repeats[arrival.iteration] += 1
         self._numbers.add(arrival.iteration)
         self._boxes_seen += len(arrival.boxes)
@@ -230,6 +234,11 @@ class StreamCursor:
         except (StreamError, DataError) as e:
             log.warning("%s: iteration %d: %s", self._name, arrival.iteration, e)
             return [], str(e)
+        if self._follows_repeat:  # a run drops those, so no interval would show the restart
+            frames = [
+                replace(one, follows_restart=True) if isinstance(one, Frame) else one
+                for one in frames
+            ]
         return self.intervals.stamp(frames), ""
 
     def close(self) -> None:

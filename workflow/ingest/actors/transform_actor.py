@@ -367,8 +367,6 @@ class TransformActor:
             made = self._apply_chain(self._chains.of(frame), frame, seed=self._seed)
             if isinstance(made, Dropped):
                 result.dropped.append(made)
-                if made.kind == "non_finite" and self._assumptions.joins(frame.box):
-                    self._add_unused(frame, result)  # it may lie wholly on land
                 continue
             result.add(made, self._chain, None if request.held_out else self._normaliser)
             is_for_replay = isinstance(made, Sample) and not request.held_out

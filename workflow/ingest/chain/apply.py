@@ -317,7 +317,8 @@ def _copy_needed(
     for stage in later:
         needed.update(stage.needs(), abilities.optional_records(stage))
     paths = (path for path in frame.arrays if is_available(path, needed))
-    return {path: scratch.copy(np.asarray(frame.arrays[path])) for path in paths}
+    arrays = {path: np.asarray(frame.arrays[path]) for path in paths}
+    return {path: a if scratch.fills_file(a) else scratch.copy(a) for path, a in arrays.items()}
 
 
 # ---------------------------------------------------------------- samples
@@ -349,7 +350,8 @@ def _to_sample(
         array = result.arrays[name]
         if not stored.is_stored(array):
             dtype = _sample_dtype(array, is_field=name in fields, keeps_integers=keeps_integers)
-            if array.dtype != dtype or not (borrow and _is_view_of(array, original)):
+            may_keep = scratch.fills_file(array) or (borrow and _is_view_of(array, original))
+            if array.dtype != dtype or not may_keep:
                 array = scratch.copy(array, dtype)
         arrays[name] = array
         if not shapes_match(array.shape, shape):
@@ -359,8 +361,8 @@ def _to_sample(
             continue
         if name not in fields:  # it was finite before the conversion
             return Dropped(key=original.key, by="chain", reason=f"float32 overflow: '{name}'")
-        if not (masked and _has_valid_cells(array, len(original.box.extent) or 1)):  # 1 for a graph
-            reason = f"non-finite: '{name}' is infinite, or has a channel without valid cells"
+        if not (masked and _has_valid_cells(array)):
+            reason = f"non-finite: '{name}' is infinite, or has no valid cell"
             return Dropped(key=original.key, by="chain", reason=reason, kind="non_finite")
     return Sample(
         stream=original.stream,
@@ -383,10 +385,8 @@ def _sample_dtype(array: Array, *, is_field: bool, keeps_integers: bool) -> DTyp
     return np.float32
 
 
-def _has_valid_cells(array: Array, axes: int) -> bool:
-    """Return whether no value is infinite, and no channel all NaN. Stored ones were checked."""
+def _has_valid_cells(array: Array) -> bool:
+    """Return whether no value is infinite, and not all are NaN. Stored ones were checked."""
     if stored.is_stored(array):
         return True
-    grid = tuple(range(max(1, array.ndim - axes), array.ndim))
-    is_invalid = scratch.elementwise(np.isnan, array)
-    return not (scratch.count(np.isinf, array) or is_invalid.all(axis=grid).any())
+    return not scratch.count(np.isinf, array) and scratch.count(np.isnan, array) < array.size

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -39,17 +39,15 @@ def read_inputs(path: Path, chain: Sequence[Transform], about: Mapping[str, Any]
     unseen = replace(contract, edge_length=0, region=(), ranges={})  # the model compares these
     pipeline = Pipeline(chain, seed=0, contract=unseen, where=path)
     windows = pipeline.windows
-    span = (windows.history - 1) * windows.stride + 1 if windows and windows.history else 0
     *_, series = read_simulations([path], chain, source_config(about), "file", contract=contract)
-    frames = [
-        *deque(map(pipeline.admit, each_frame(series.iterations)), max(2, span) if span else 1)
-    ]
-    if windows and span:
-        _check_intervals(path, frames, windows, span)
-        frames = frames[-span:]
+    admitted = map(pipeline.admit, each_frame(series.iterations))
+    if windows and windows.history:
+        frames = _input_frames(path, admitted, windows)
         # The latest output stands in for the unknown ones up to the target.
         frames += frames[-1:] * windows.stride
         windows.step = ModelStep(tolerance=None).fixed(Instant(1, 0.0))
+    else:
+        frames = [*deque(admitted, 1)]
     made: Sample | Dropped | None = None
     for number, frame in enumerate(frames):
         if not isinstance(frame, Frame):
@@ -61,6 +59,21 @@ def read_inputs(path: Path, chain: Sequence[Transform], about: Mapping[str, Any]
     if not isinstance(made, Sample):
         raise DataError(f"{path} gives no input: {made.reason if made else 'it has no output'}.")
     return made
+
+
+def _input_frames(
+    path: Path, admitted: Iterable[Frame | Dropped], windows: TimeWindows
+) -> list[Frame | Dropped]:
+    """Return the outputs that the model's input frames span, and adapt `windows` to them."""
+    frames: list[Frame | Dropped] = []
+    span = 1
+    for frame in admitted:
+        if frames and isinstance(frame, Frame) and isinstance(frames[-1], Frame):
+            windows.adopt(instant_of(frame).since(instant_of(frames[-1])), frame)
+        span = (windows.history - 1) * windows.stride + 1
+        frames = [*frames, frame][-max(2, span) :]
+    _check_intervals(path, frames, windows, span)
+    return frames[-span:]
 
 
 def _check_intervals(
@@ -82,5 +95,5 @@ def _check_intervals(
             raise DataError(f"{path}: {windows.step_mismatch(interval)}")
         log.warning(
             "%s has outputs %s apart, but the model keeps the time step of its training: %s.",
-            *(path, interval, step.known),
+            *(path, interval, windows.model_step),
         )

@@ -131,12 +131,14 @@ class ReadReport:
         missed: Iterations that were unreadable, or that the producer's queue discarded.
         lost: Whether the last main series ended without being closed.
         paces: By member, if a config is simulated instead.
+        stride: The outputs in one step of the model that reads them.
     """
 
     records: set[str] = field(default_factory=set)
     missed: int = 0
     lost: bool = False
     paces: dict[int, Pace] = field(default_factory=dict)
+    stride: int = 1
 
 
 def read_iterations(

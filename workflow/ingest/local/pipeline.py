@@ -18,7 +18,7 @@ from workflow.data.abilities.transform_abilities import NamesParameters, support
 from workflow.data.contract import DataContract
 from workflow.data.contract.ranges import RangeCheck
 from workflow.data.protocols import Transform
-from workflow.data.types import DropKind, Dropped, Frame, Sample
+from workflow.data.types import QUIET, DropKind, Dropped, Frame, Sample
 from workflow.errors import ConfigError, DataError
 from workflow.ingest import chain as chains
 from workflow.ingest.contracts import (
@@ -38,8 +38,8 @@ class DropReport(Counter[tuple[str, DropKind]]):
     """The number of boxes without a sample, by reason and kind."""
 
     def faults(self) -> list[tuple[str, int]]:
-        """Return the reasons other than the start of a time window, the most common first."""
-        return [(reason, n) for (reason, kind), n in self.most_common() if kind != "no_window"]
+        """Return the reasons other than land and a time window's start, the most common first."""
+        return [(reason, n) for (reason, kind), n in self.most_common() if kind not in QUIET]
 
     def no_samples(
         self, where: object, chain: Sequence[Transform], has: Iterable[str]

@@ -96,12 +96,16 @@ def sample_spacing(
         return Spacing(history=1, apart=True, is_table=True)
     if windows is None:
         return Spacing()
+    unforced = _is_unforced(chain, windows, source)
+    takes_time = any(isinstance(stage, Parameters) and stage.time for stage in chain)
+    is_built_in = not any(map(_is_custom, chain))  # a user's stage may compute a forcing
     return Spacing(
         step=windows.step,
         stride=windows.stride,
         history=windows.history,
         apart=augments or may_augment(chain),
-        unforced=_is_unforced(chain, windows, source),
+        unforced=unforced,
+        is_steady=unforced and is_built_in and not takes_time,
         prescribed_mesh=windows.prescribed_mesh,
     )
 

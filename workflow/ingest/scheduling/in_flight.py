@@ -26,7 +26,7 @@ from workflow.data.contract import DataContract
 from workflow.data.contract.ranges import widened
 from workflow.data.progressions import Progressions
 from workflow.data.protocols import Assignment
-from workflow.data.types import Array, Box, Dropped, Key
+from workflow.data.types import QUIET, Array, Box, Dropped, Key
 from workflow.data.windows import GAP
 from workflow.errors import ConfigError
 from workflow.ingest import assignments, partition, sketches
@@ -720,7 +720,7 @@ class InFlight:
     def _check_assumptions(self, iteration: InFlightIteration, windowed: OrderedResult) -> None:
         if self._assumptions is None:
             return
-        early = (one for one in windowed.dropped if one.kind == "no_window" or one.reason == GAP)
+        early = (one for one in windowed.dropped if one.kind in QUIET or one.reason == GAP)
         accepted = {*boxes_in(windowed.tables), *(one.key.box for one in early)}
         iteration.tracks_before = self._assumptions.tracks
         output = Output(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from workflow.data.types import DropKind, Dropped, Key
+from workflow.data.types import QUIET, DropKind, Dropped, Key
 from workflow.ingest.actors.transform_actor import BY_CHOICE
 from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
@@ -14,6 +14,7 @@ from workflow.state.ledger import BoxOutcome, ByteCounts, Ledger
 log = logging.getLogger(__name__)
 
 MAX_WARNINGS = 5  # distinct drop reasons that are logged; the summary has all of them
+NO_VALID_BOX = "non-finite: no box has a valid cell any longer"
 BY_STREAM_JOIN = "partner"  # `Dropped.by` for boxes that a secondary stream lacks
 
 
@@ -32,11 +33,14 @@ class OutcomeLog:
         self.received = 0
         self.samples = 0
         self.unusable = 0
+        self._valid_boxes = 0  # a bit for each that has given a sample since it was last land
+        self._has_blown_up = False
         self._warned: set[tuple[str, str]] = set()
 
     def transformed(self, keys: BoxSet) -> None:
         """Record that boxes were read and gave samples."""
         self._ledger.sampled(keys)
+        self._valid_boxes |= keys.indices()
         self.received += len(keys)
         self.samples += len(keys)
 
@@ -59,10 +63,13 @@ class OutcomeLog:
             by_reason.setdefault((item.by, item.reason, item.kind), []).append(item.key)
         for (by, why, kind), keys in by_reason.items():
             self._ledger.dropped(keys, by=by, why=why)
-            if by not in (BY_CHOICE, BY_STREAM_JOIN) and kind != "no_window":
+            if by not in (BY_CHOICE, BY_STREAM_JOIN) and kind not in QUIET:
                 self._warn_once(by, why, keys[0].iteration)
                 if kind != "empty":
                     self.unusable += len(keys)
+            elif kind == "land" and self._has_lost_all(keys):
+                self._warn_once(by, NO_VALID_BOX, keys[0].iteration)
+                self.unusable += len(keys)
             self._journal.write(
                 "frame/dropped",
                 value=len(keys),
@@ -72,6 +79,14 @@ class OutcomeLog:
                 by=by,
                 why=why,
             )
+
+    def _has_lost_all(self, land: Sequence[Key]) -> bool:
+        """Return whether all boxes that have given samples now lack valid cells."""
+        was_valid = bool(self._valid_boxes) or self._has_blown_up
+        for key in land:
+            self._valid_boxes &= ~(1 << key.box)
+        self._has_blown_up = was_valid and not self._valid_boxes
+        return self._has_blown_up
 
     def _warn_once(self, by: str, why: str, iteration: int) -> None:
         if (by, why) not in self._warned and len(self._warned) < MAX_WARNINGS:

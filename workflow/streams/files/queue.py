@@ -35,13 +35,13 @@ from workflow.streams.files.series import (
     resolve_source,
     similar_files,
 )
-from workflow.streams.openpmd.step import StreamWarnings
 from workflow.system.backoff import SEARCH_S, Backoff
 from workflow.system.files import nearest_existing
 
 SCAN_S = 0.1  # minimum interval between scans while waiting, to spare shared file systems
 RECENT_S = 10.0  # a series that changed this recently looks unfinished
 FIRST_FILE_S = 300.0  # the same for a series of one file, whose output interval is unknown
+LEFTOVER_NS = 10**9  # by which a file of an earlier attempt is older than the one before it
 FILES_PER_S = 20  # that a waiting reader examines, since each is a request to a metadata server
 LONGEST_REST_S = 30.0
 TIME_FOLDER = re.compile(r"-?\d+(\.\d*)?(e[-+]?\d+)?")  # of OpenFOAM
@@ -89,6 +89,8 @@ class FileQueue:
         over: No further file will be returned.
         number: The iteration in the name of the last returned file, or 0.
         writer_at: An iteration that the simulation is known to have reached; inf after its end.
+        is_leftover: The last returned file is older than the one before it, which was written while
+            the series was followed. A restarted solver has then not yet replaced it.
     """
 
     def __init__(
@@ -112,6 +114,8 @@ class FileQueue:
         self._changed_at, self._scan_at = clock(), -math.inf
         self.over, self.number = False, 0
         self.writer_at = -math.inf
+        self.is_leftover = False
+        self._began_ns = time.time_ns()
 
     @property
     def is_series(self) -> bool:
@@ -178,18 +182,45 @@ class FileQueue:
             number, file = self._waiting[0]
             self._watch(file, now)
             if self._is_idle(now) or self._is_ready(number, file):
+                if self._forget_rewritten(now):
+                    return None
                 self._waiting.popleft()
-                self._taken[file], self.number = fingerprint(file), number
+                self._take(number, file)
                 return file
         elif self._unplaced and self._is_idle(now):
             file = next(iter(self._unplaced))
             self.number, self._taken[file] = self._unplaced.pop(file)
             return file
         elif self._is_idle(now) or not self.is_series:
-            self.over = True
-            self._warn_of_changes()
+            self.over = not self._forget_rewritten(now)
         self._scan_at = now + SCAN_S
         return None
+
+    def _take(self, number: int, file: Path) -> None:
+        marks = fingerprint(file)
+        before_ns = _latest_ns(next(reversed(self._taken.values()), ()))
+        is_older = _latest_ns(marks) < before_ns - LEFTOVER_NS
+        self.is_leftover = self._idle_s is not None and is_older and before_ns > self._began_ns
+        self._taken[file], self.number = marks, number
+
+    def _forget_rewritten(self, now: float) -> bool:
+        """Hand out the files again that a restarted solver has replaced; return whether any.
+
+        Such a solver passes the last file that was taken, so only that is examined as a rule.
+        """
+        if self._idle_s is None or not self.is_series or not self._taken:
+            return False
+        last, marks = next(reversed(self._taken.items()))
+        if not self._is_idle(now) and fingerprint(last) in (marks, ()):
+            return False
+        rewritten = [
+            file for file, old in self._taken.items() if fingerprint(file) not in (old, ())
+        ]
+        for file in rewritten:
+            self.forget(file)
+        if rewritten:
+            self._waiting.clear()
+        return bool(rewritten)
 
     def _watch(self, file: Path, now: float) -> None:
         """Postpone the timeout if the next file is new or has changed."""
@@ -239,13 +270,6 @@ class FileQueue:
             return False  # it may be a copy in progress
         return True
 
-    def _warn_of_changes(self) -> None:
-        if self._idle_s is None or not self.is_series:
-            return
-        if names := [f.name for f, old in self._taken.items() if fingerprint(f) not in (old, ())]:
-            message = f"changes made after reading were not used: {', '.join(names)}"
-            StreamWarnings(str(self.path)).warn("changed", message)
-
 
 def existing_files(path: Path, engine: str) -> list[Path]:
     """Return the files that a source has now. Raise ConfigError if it is ambiguous."""
@@ -259,7 +283,11 @@ def last_written_ns(path: Path, engine: str) -> int:
 
 
 def _newest_ns(file: Path) -> int:
-    return max((written_ns for _, written_ns in fingerprint(file)), default=0)
+    return _latest_ns(fingerprint(file))
+
+
+def _latest_ns(marks: Fingerprint) -> int:
+    return max((written_ns for _, written_ns in marks), default=0)
 
 
 def _files(path: Path) -> dict[int, Path]:

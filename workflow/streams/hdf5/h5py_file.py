@@ -15,7 +15,7 @@ import numpy as np
 
 from workflow.data.types import Array
 from workflow.streams.hdf5.contents import ApiContents, Skipped
-from workflow.streams.layouts.hdf5_gaps import Gaps
+from workflow.streams.layouts.hdf5_gaps import Gaps, load_filters
 from workflow.streams.layouts.store import slices
 from workflow.streams.openpmd.schema import RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import Span
@@ -65,6 +65,8 @@ class H5pyFile:
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         datasets = {name: self._file[name] for name in {name for name, _ in wanted}}
+        for dataset in datasets.values():
+            load_filters(dataset)
         gaps = {name: Gaps(dataset) for name, dataset in datasets.items()}
         arrays = []
         for name, span in wanted:

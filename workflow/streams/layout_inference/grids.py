@@ -88,7 +88,8 @@ def add_fields(
     coordinates = draft.section("coordinates")
     floats = arrays[main].info.dtype.kind in "fc"
     for name, entry in arrays.items():
-        found = [list(axes)] if name == main else list(_like(entry, survey, axes, lengths))
+        named = _roles_beside(survey, entry, arrays[main], axes)
+        found = [list(axes)] if name == main else list(_like(entry, named, axes, lengths))
         if entry.info.local:
             draft.reasons[name] = "a local array, whose place in the grid is unknown"
         elif name in vectors and name != main:
@@ -137,11 +138,22 @@ def has_other_times(survey: Survey, entry: Entry, main: Entry) -> bool:
     return len(times) == 2 and any(a != b for a, b in zip(*times, strict=False))
 
 
+def _roles_beside(survey: Survey, entry: Entry, main: Entry, axes: Sequence[str]) -> list[str]:
+    """Return the `named_roles` of an array, with those of the dimensions that it shares."""
+    own = named_roles(entry, survey.arrays)
+    names = main.info.dimensions
+    roles = zip(names, axes, strict=False)
+    shared = {name: axis for name, axis in roles if name and names.count(name) == 1}
+    for i, name in enumerate(entry.info.dimensions):
+        if own[i] in ("", SPACE) and shared.get(name) in AXES and shared[name] not in own:
+            own[i] = shared[name]
+    return own
+
+
 def _like(
-    entry: Entry, survey: Survey, axes: Sequence[str], lengths: Mapping[str, int]
+    entry: Entry, named: Sequence[str], axes: Sequence[str], lengths: Mapping[str, int]
 ) -> Iterator[list[str]]:
     """Yield the ways in which an array can lie on the main grid, the simplest first."""
-    named = named_roles(entry, survey.arrays)
     core = [axis for axis in axes if axis != "component"]
     without = [(), ("time",), ("trajectory",), ("time", "trajectory")]
     orders = [[axis for axis in core if axis not in dropped] for dropped in without]
@@ -201,8 +213,9 @@ def choose_axes(
             "Choose one, or give other axes:\n" + "\n".join(lines)
         )
     if not all(named_roles(entry, survey.arrays)):
+        names = "unfamiliar names" if all(entry.info.dimensions or [""]) else "no names"
         draft.notes.append(
-            f"the axes of {shown} have no names, so it is read as "
+            f"the axes of {shown} have {names}, so it is read as "
             f"{_explain(options[0], entry.shape)}; --axes changes that"
         )
     return options[0]

@@ -32,8 +32,6 @@ def separate_levels(survey: Survey, draft: Draft, arrays: Mapping[str, Entry], m
     if not layered or not all(names):
         return
     levels = {key: np.moveaxis(entry.decoded, axis, 0) for key, (entry, axis) in layered.items()}
-    if not all(np.isfinite(level).any() for values in levels.values() for level in values):
-        return  # a channel needs a valid cell, which a level below the sea floor lacks
     differing = [key for key, values in levels.items() if levels_differ(values)]
     declared = draft.arrays()
     others = {
@@ -78,8 +76,7 @@ def _axes_on_other_levels(survey: Survey, draft: Draft, entry: Entry, main: str)
 
     if beside_levels(entry) != beside_levels(model) or has_other_times(survey, entry, model):
         return []
-    are_valid = all(np.isfinite(level).any() for level in np.moveaxis(entry.decoded, z, 0))
-    return [*axes] if are_valid and _name_of_levels(survey, entry, z) else []
+    return [*axes] if _name_of_levels(survey, entry, z) else []
 
 
 def _have_other_levels(survey: Survey, layered: Iterable[tuple[Entry, int]]) -> bool:

@@ -22,7 +22,7 @@ from workflow.streams.layouts.dimensions import (
 from workflow.streams.layouts.outputs import Output
 from workflow.streams.layouts.store import warn_once
 from workflow.streams.layouts.view import ArrayView
-from workflow.streams.openpmd.schema import AXES, DIMENSIONS, UNIT_LABEL
+from workflow.streams.openpmd.schema import AXES, DIMENSIONS, SUMMED, UNIT_LABEL
 from workflow.streams.openpmd.step import Span
 
 UNEVEN = 0.01  # of a cell; allows for coordinates in single precision
@@ -99,6 +99,7 @@ class Fields:
             **{f"{key}/{name}": value for key in self.views for name, value in shared.items()},
             **{f"{path}/{name}": value for path in self.components for name, value in own.items()},
             **{f"{key}/{UNIT_LABEL}": view.unit for key, view in self.views.items() if view.unit},
+            **{f"{key}/{SUMMED}": np.array(1) for key, view in self.views.items() if view.summed},
             **named,
         }
 

@@ -13,7 +13,8 @@ import h5py
 import numpy as np
 
 from workflow.data.types import Array
-from workflow.streams.layouts.store import uniform_chunks, warn_once
+from workflow.streams.layouts.store import chunk_corners, slices, uniform_chunks, warn_once
+from workflow.streams.openpmd.step import Span
 
 MAX_DEPTH = 4  # of virtual datasets whose sources are virtual too
 
@@ -65,20 +66,36 @@ class Gaps:
         self._is_virtual = dataset.is_virtual
         self._fill = 0 if dataset.dtype.kind == "V" else dataset.fillvalue
         self._fills = {self._fill}  # including those of incomplete sources
-        load_filters(dataset)
-        sources = list(_sources(dataset)) if self._is_virtual else []
-        self._covered = [source.vspace for source in sources if self._is_whole(source)]
-        self._sources = len(sources)
+        self._sources = list(_sources(dataset)) if self._is_virtual else []
+        self._broken = [source.vspace for source in self._sources if not self._is_whole(source)]
+
+    def without_source(self, where: tuple[slice, ...], values: Array) -> Array | None:
+        """Return a mask of the `values` at `where` that a damaged source lacks, or None."""
+        if not self._broken:
+            return None
+        absent = np.zeros(values.shape, bool)
+        for selection in self._broken:
+            for cells in _selected(selection, where):
+                absent[cells] = True
+        absent &= np.isin(values, list(self._fills))
+        return absent if absent.any() else None
+
+    def stored_share(self, span: Span) -> float:
+        """Return the share of a selection's chunks that were written."""
+        if self.is_allocated:
+            return 1.0
+        if self._is_virtual:
+            where = slices(span)[: self._dataset.ndim]
+            return float(any(_overlaps(source.vspace, where) for source in self._sources))
+        if not self._chunks:
+            return 0.0
+        return float(np.mean([at in self._written for at in chunk_corners(span, self._chunks)]))
 
     def within(self, where: tuple[slice, ...], values: Array) -> Array | None:
         """Return a mask of the `values` at `where` that were not written, or None if all were."""
         if self._is_virtual:
-            absent = np.isin(values, list(self._fills))
-            for selection in self._covered if absent.any() else ():
-                for cells in _selected(selection, where):
-                    absent[cells] = False
-            return absent if absent.any() else None
-        if self._is_allocated:
+            return self.without_source(where, values)
+        if self.is_allocated:
             return None
         absent = np.full(values.shape, not self._chunks)
         for fill in {0, self._fill} if self._chunks else ():  # a writer may turn filling off
@@ -87,10 +104,12 @@ class Gaps:
         return absent if absent.any() else None
 
     @cached_property
-    def _is_allocated(self) -> bool:
+    def is_allocated(self) -> bool:
+        """Whether the file has every cell."""
         dataset = self._dataset
         if self._is_virtual:
-            return len(self._covered) == self._sources
+            mapped = sum(source.cells for source in self._sources)
+            return not self._broken and mapped >= dataset.size
         if not self._chunks:
             return bool(dataset.id.get_storage_size() or dataset.external)
         counts = (-(-n // chunk) for n, chunk in zip(dataset.shape, self._chunks, strict=True))
@@ -109,10 +128,11 @@ class Gaps:
         for path in (own.parent / named, own.parent / named.name, named):
             with suppress(OSError, KeyError), open_hdf5(path) as file:
                 dataset = file[source.dset_name]
+                load_filters(dataset)
                 if self._depth < MAX_DEPTH:
                     inner = Gaps(dataset, self._depth + 1)
                     self._fills |= inner._fills
-                    if inner._is_allocated and _is_large_enough(dataset, source):
+                    if inner.is_allocated and _is_large_enough(dataset, source):
                         return True
                 break
         warn_once(
@@ -167,6 +187,11 @@ def _selected(selection: Any, where: tuple[slice, ...]) -> Iterator[Any]:
         return
     for first, last in selection.get_select_hyper_blocklist():
         yield np.ix_(*((a <= at) & (at <= b) for at, a, b in zip(axes, first, last, strict=False)))
+
+
+def _overlaps(selection: Any, where: tuple[slice, ...]) -> bool:
+    """Return whether any cell at `where` belongs to an HDF5 selection."""
+    return any(cells is ... or all(map(np.size, cells)) for cells in _selected(selection, where))
 
 
 def _in_blocks(at: Array, start: int, stride: int, count: int, block: int) -> Array:

@@ -12,11 +12,13 @@ from typing import Any
 import h5py
 import numpy as np
 
+from workflow.data.fill_values import may_be_fill
 from workflow.data.types import Array
 from workflow.state.file_times import ChangeWatch
 from workflow.streams.files.queue import fingerprint
-from workflow.streams.layouts.hdf5_gaps import Gaps, open_hdf5
+from workflow.streams.layouts.hdf5_gaps import Gaps, load_filters, open_hdf5
 from workflow.streams.layouts.store import NUMERIC, ArrayInfo, FileStore, as_attribute
+from workflow.streams.openpmd.step import Span
 
 OPEN_DATASETS = 64  # each has a chunk cache
 RETRIES, RETRY_S = 100, 0.1  # of a read that meets a writer between two flushes
@@ -39,6 +41,7 @@ class Hdf5Store(FileStore):
         self._watch = ChangeWatch()
         self._file = open_hdf5(path)
         self._gaps: dict[str, Gaps] = {}  # of the open datasets
+        self._loaded: set[str] = set()  # datasets whose filters are available
         self._open: dict[str, Any] = {}
         self._flat: dict[str, tuple[int, tuple[int, ...], np.dtype[Any]]] = {}  # without chunks
         self._nested: dict[
@@ -103,12 +106,28 @@ class Hdf5Store(FileStore):
                 if not key.startswith(INTERNAL):
                     found[key] = as_attribute(node.attrs[key])
         fill = _chosen_fill(node) if isinstance(node, h5py.Dataset) else None
-        if fill and node.dtype.itemsize > 1 and "_Unsigned" not in found:  # zero is also data
+        if fill and may_be_fill(fill) and "_Unsigned" not in found:  # others may be a background
             found.setdefault("_FillValue", as_attribute(fill))
         return {key: value for key, value in found.items() if value is not None}
 
     def texts(self, name: str) -> Array:
         return np.asarray(self._node(name)[...])
+
+    def has_gaps(self, name: str) -> bool:
+        return self.info(name) is not None and not self._gaps_of(name).is_allocated
+
+    def stored_share(self, name: str, span: Span) -> float:
+        return self._gaps_of(name).stored_share(span)
+
+    def blank(self, name: str) -> float:
+        info = self.info(name)
+        return (info and info.fill) or 0.0
+
+    def _gaps_of(self, name: str) -> Gaps:
+        owner, _ = self._nested.get(name, (name, ""))
+        if owner not in self._gaps:
+            self._gaps[owner] = Gaps(self._node(owner))
+        return self._gaps[owner]
 
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
         for _ in range(RETRIES if self._growing else 0):
@@ -129,14 +148,15 @@ class Hdf5Store(FileStore):
         owner, member = self._nested.get(name, (name, ""))
         if (node := self._node(owner)) is None:
             raise OSError("it is no longer in the file")
-        if owner not in self._gaps:
-            self._gaps[owner] = Gaps(node)
+        if owner not in self._loaded:
+            load_filters(node)
+            self._loaded.add(owner)
         if name in self._nested:
             rows = (node.fields(member) if member else node)[where[: node.ndim]]
             values = np.asarray(rows[(..., *where[node.ndim :])])
         else:
             values = np.asarray(node[where])
-        absent = self._gaps[owner].within(where[: node.ndim], values)
+        absent = self._gaps_of(name).without_source(where[: node.ndim], values)
         if absent is None:
             return values
         attributes = self.attributes_of(owner)

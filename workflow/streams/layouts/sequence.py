@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import zlib
 from collections import Counter, defaultdict, deque
+from collections.abc import Sequence
+from contextlib import suppress
 
 from workflow.data.contract.units import same_unit
-from workflow.errors import ConfigError
+from workflow.errors import ConfigError, DataError
 from workflow.streams.layouts.decoding import unit_label
 from workflow.streams.layouts.numbering import MAX_LISTED, Numbering, Position, Stamp
 from workflow.streams.layouts.outputs import Output, Outputs, Segment, expand
 from workflow.streams.layouts.points import EdgeCache
 from workflow.streams.layouts.spec import SourceLayout
 from workflow.streams.layouts.step import DeclaredStep
-from workflow.streams.layouts.store import KeptArray, LastingStore, Store
+from workflow.streams.layouts.store import FileStore, KeptArray, LastingStore, Store
 from workflow.streams.layouts.times import is_date
+from workflow.streams.layouts.unwritten import Unwritten
 from workflow.streams.openpmd.step import StreamWarnings
 
 
@@ -42,6 +46,8 @@ class OutputSequence:
         self._count = self._first_member = self._members = 0
         self._has_members = self._interleaved = False
         self._number: int | None = None
+        self._unwritten: Unwritten | None = None  # of the current store, if it is a file
+        self._doubtful: set[tuple[int, int]] = set()  # outputs that a solver may not have finished
         self._latest: tuple[Segment, DeclaredStep] | None = None
 
     def __len__(self) -> int:
@@ -83,9 +89,10 @@ class OutputSequence:
             self._first_member, self._members = self._first_member + self._members, 0
             self._kept.clear()
         self._interleaved = not alone and not (separate and layout.has_axis("time"))
-        if self._interleaved:
-            store = LastingStore(store, layout.lasting(), self._kept)
-        self.outputs = Outputs(store, layout, self._dimensions)
+        joined = LastingStore(store, layout.lasting(), self._kept) if self._interleaved else store
+        self.outputs = Outputs(joined, layout, self._dimensions)
+        self._unwritten = Unwritten(self.outputs, store) if isinstance(store, FileStore) else None
+        self._doubtful = set()
         if not self.outputs.has_data():
             return
         segments = self.outputs.segments()
@@ -127,11 +134,66 @@ class OutputSequence:
                 self._waiting.append((segment, part))
             start, stop = start - len(times), stop - len(times)
 
+    def drop_unwritten(self) -> int:
+        """Remove the outputs at the end of each trajectory that were never written; count them."""
+        has_room = self.layout.has_axis("time") or self.layout.has_axis("trajectory")
+        if self._unwritten is None or not has_room or self.layout.placeholders - {"trajectory"}:
+            return 0
+        before, segments = len(self), [segment for segment, _ in self._waiting]
+        self._waiting.clear()
+        for segment in segments:
+            if times := self._unwritten.written_times(segment):
+                self._waiting.append((segment, times))
+            if times and times != segment.times:
+                self._doubtful.add((segment.member, times[-1]))
+        return before - len(self)
+
+    def doubt_last(self) -> None:
+        """Check the last output of the queue before it is taken, as its writer was interrupted."""
+        if self._waiting:
+            segment, times = self._waiting[-1]
+            self._doubtful.add((segment.member, times[-1]))
+
+    def count_unchanged(self, glimpses: Sequence[int]) -> int:
+        """Return how many outputs of the queue precede those that no longer have these glimpses."""
+        count = min(len(self), len(glimpses))
+        while count and self._has_changed(count - 1, glimpses[count - 1]):
+            count -= 1
+        return count
+
+    def _has_changed(self, index: int, earlier: int) -> bool:
+        return bool(earlier) and self.glimpse(index) not in (0, earlier)
+
+    def glimpse(self, index: int) -> int:
+        """Return a checksum of some values of an output in the queue; 0 if it is unreadable."""
+        for segment, times in self._waiting:
+            if index < len(times):
+                with suppress(DataError):
+                    return zlib.crc32(Output(self.outputs, segment, times[index]).glimpse())
+                break
+            index -= len(times)
+        return 0
+
+    def go_back(self, count: int) -> None:
+        """Give the outputs of a single trajectory after so many the numbers that they had."""
+        if not (self.layout.time or "time" in self.layout.placeholders):  # else their times do so
+            self._count = self._ordinals[0] = count
+
     def next(self) -> DeclaredStep:
-        """Take the first output of the queue. Raise DataError if it does not match the layout."""
+        """Take the first output of the queue.
+
+        Raises:
+            DataError: It does not match the layout, or was not written in full.
+        """
         segment = self._waiting[0][0]
         output, at = self._take()
         stamp = self._numbering.stamp(output, at)
+        if unwritten := self._unwritten:
+            time = output.index["time"]
+            if unwritten.is_gap(segment, time):
+                raise DataError(f"output {stamp.iteration} was never written.")
+            if (segment.member, time) in self._doubtful and unwritten.is_incomplete(segment, time):
+                raise DataError(f"output {stamp.iteration} seems to be written only in part.")
         if self._latest is not None and self._latest[0] is segment and not self.layout.points:
             return self._latest[1].at(output, stamp)
         self._latest = segment, DeclaredStep(output, stamp, self._edges)

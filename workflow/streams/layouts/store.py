@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterator, Sequence
@@ -100,6 +101,18 @@ class FileStore(ABC):
         if name not in self._infos:
             self._infos[name] = self._describe(name)
         return self._infos[name]
+
+    def has_gaps(self, name: str) -> bool:
+        """Return whether the format records that some cells of an array were never written."""
+        return False
+
+    def stored_share(self, name: str, span: Span) -> float:
+        """Return the share of a selection's chunks that the file has."""
+        return 1.0
+
+    def blank(self, name: str) -> float:
+        """Return the value that an array gives for cells that are not stored."""
+        return 0.0
 
     def spans(self, variable: str) -> list[Span]:
         info = self.info(variable)
@@ -222,6 +235,12 @@ def uniform_chunks(
         cells = tuple(slice(max(0, at), at + n) for at, n in zip(low, chunks, strict=True))
         if (values[cells] == fill).all():
             yield tuple(at + part.start for at, part in zip(low, where, strict=False)), cells
+
+
+def chunk_corners(span: Span, chunks: Sequence[int]) -> list[tuple[int, ...]]:
+    """Return the first cell of each chunk that a selection touches."""
+    axes = (range(at - at % n, at + count, n) for at, count, n in zip(*span, chunks, strict=False))
+    return [*itertools.product(*axes)]
 
 
 @lru_cache(maxsize=4096)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -14,6 +15,8 @@ from workflow.streams.layouts.decoding import Decoder, unit_label
 from workflow.streams.layouts.spec import ArraySpec
 from workflow.streams.layouts.store import ArrayInfo
 from workflow.streams.openpmd.step import Span
+
+TIME_SUM = re.compile(r"\b(t|\w*time\w*):(\s+\w+:)*\s*sum\b", re.I)  # in CF's "cell_methods"
 
 
 class ArrayView:
@@ -28,6 +31,7 @@ class ArrayView:
     Attributes:
         decoded: Converts stored values.
         unit: The unit that the file states, or "".
+        summed: Whether it states that its values are sums over the interval between outputs.
         lengths: The length of each axis but the components'.
         components: The indices of the components to read, counted over all component axes.
 
@@ -49,6 +53,7 @@ class ArrayView:
         self.name, self.spec, self.info = name, spec, info
         self.decoded = Decoder(attributes, spec.fill_value)
         self.unit = unit_label(attributes)
+        self.summed = bool(TIME_SUM.search(str(attributes.get("cell_methods", ""))))
         if len(spec.axes) != len(info.shape):
             raise DataError(
                 f"source.layout gives {name} the axes [{', '.join(spec.axes)}], but it has the "

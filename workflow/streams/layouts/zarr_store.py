@@ -19,9 +19,9 @@ from workflow.streams.layouts.store import (
     ArrayInfo,
     FileStore,
     as_attribute,
-    uniform_chunks,
-    warn_once,
+    chunk_corners,
 )
+from workflow.streams.openpmd.step import Span
 
 DIMENSIONS = "_ARRAY_DIMENSIONS"
 
@@ -78,28 +78,18 @@ class ZarrStore(FileStore):
         return np.asarray(node[...]) if isinstance(node, zarr.Array) else None
 
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
+        return np.asarray(self._nodes[name][where])
+
+    def stored_share(self, name: str, span: Span) -> float:
+        """Zarr also omits chunks that hold only the fill value, so `has_gaps` is False."""
         node = self._nodes[name]
-        values = np.asarray(node[where])
-        if node.ndim < 2:
-            return values
-        chunks, fill = node.shards or node.chunks, node.fill_value or 0
-        if np.any(self.attributes_of(name).get("_FillValue") == fill):
-            return values  # the decoder marks them as invalid
-        absent = np.zeros(values.shape, bool)
-        for corner, cells in uniform_chunks(values, where, chunks, fill):
-            index = tuple(at // n for at, n in zip(corner, chunks, strict=True))
-            file = self._path / node.path / node.metadata.encode_chunk_key(index)
-            absent[cells] = not file.exists()
-        if not absent.any():
-            return values
-        warn_once(
-            str(self._path),
-            f"chunks of '{name}' are absent, so their cells are invalid. Zarr also omits chunks "
-            f"that hold only {fill}; to keep those, write with write_empty_chunks",
-        )
-        if "_Unsigned" in self.attributes_of(name):
-            raise ValueError("a part of it was never written, and it has no fill value")
-        return np.where(absent, np.nan, values)
+        chunks = node.shards or node.chunks
+        indices = (np.floor_divide(at, chunks).tolist() for at in chunk_corners(span, chunks))
+        keys = (node.metadata.encode_chunk_key(tuple(index)) for index in indices)
+        return float(np.mean([(self._path / node.path / key).exists() for key in keys]))
+
+    def blank(self, name: str) -> float:
+        return float(np.real(self._nodes[name].fill_value or 0)) if self.info(name) else 0.0
 
     def close(self) -> None:
         self._nodes = {}

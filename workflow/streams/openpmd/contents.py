@@ -15,7 +15,7 @@ import numpy as np
 from workflow.data.types import DIMENSIONLESS, Array, Dimension, Unit
 from workflow.errors import DataError
 from workflow.streams.openpmd.labels import decode_dimensions
-from workflow.streams.openpmd.schema import DIMENSIONS, JSON_SUFFIX, PATCHES, UNIT_LABEL
+from workflow.streams.openpmd.schema import DIMENSIONS, JSON_SUFFIX, PATCHES, SUMMED, UNIT_LABEL
 from workflow.streams.openpmd.step import (
     StreamStep,
     StreamWarnings,
@@ -287,6 +287,7 @@ class Contents:
             weighting_power=self.number(f"{record}/weightingPower", 0.0),
             time_offset=self.number(f"{record}/timeOffset", 0.0),
             label=label if isinstance(label, str) else "",
+            summed=bool(self.number(f"{record}/{SUMMED}", 0.0)),
         )
 
     def dimensions(self, components: Iterable[str]) -> dict[str, tuple[Dimension, ...]]:

@@ -17,6 +17,7 @@ from functools import cached_property
 import numpy as np
 
 from workflow.data.arrays.ranges import Draw, Ranges, select_ranges
+from workflow.data.tiles import TilesError
 from workflow.data.types import Array, Box, Dimension, Dropped, Frame, Key, Series, Unit
 from workflow.errors import DataError, StreamError
 from workflow.streams.openpmd.boxes import adopt_boxes, find_boxes
@@ -102,6 +103,7 @@ class Iteration:
         time_s: Simulation time [s].
         dt_s: Simulation time step [s].
         boxes: The boxes that can be read.
+        follows_restart: See `Frame`. The reader sets it.
     """
 
     def __init__(
@@ -121,6 +123,7 @@ class Iteration:
         self._stream = stream
         self._on_release: Callable[[], None] | None = on_release  # None once released
         self.iteration = number
+        self.follows_restart = False
         self.hosts = tuple(hosts)
         if like is None:
             self.contents = Contents(
@@ -230,7 +233,7 @@ class Iteration:
             fetched = iter(self._fetch(plans))
             gathered = self._gather(plans)
         except DataError as e:
-            return [self._dropped(box, f"unreadable: {e}") for box in boxes]
+            return [self._unreadable(box, e) for box in boxes]
         return [
             plan
             if isinstance(plan, Dropped)
@@ -287,18 +290,18 @@ class Iteration:
                 drawn = {species: draw(key, species, count) for species, count in counts.items()}
             return {c: self._select(c, box, drawn.get(c.split("/")[0])) for c in components}
         except DataError as e:
-            return self._dropped(box, f"unreadable: {e}")
+            return self._unreadable(box, e)
 
     def _check_tile(self, components: Sequence[str], box: Box) -> None:
         """Raise DataError if the box is a tile that cannot be cut out of these meshes."""
         if box.tile and not all(box.extent):
-            raise DataError("source.tiles has more tiles than cells along an axis")
+            raise TilesError("source.tiles has more tiles than cells along an axis")
         for axis, _, count in box.tile:
             if count <= 1 or axis in box.axes:
                 continue
             for c in components:
                 if self.contents.is_mesh(c) and c.split("/")[0] not in OFF_GRID:
-                    raise DataError(
+                    raise TilesError(
                         f"source.tiles: {c} has no axis {axis}; the grid has "
                         f"{', '.join(box.axes) or 'no known axes'}"
                     )
@@ -407,7 +410,12 @@ class Iteration:
             member=self.member,
             parameters=self.parameters,
             dimensions=dimensions,
+            follows_restart=self.follows_restart,
         )
+
+    def _unreadable(self, box: Box, error: DataError) -> Dropped:
+        dropped = self._dropped(box, f"unreadable: {error}")
+        return replace(dropped, kind="misdeclared") if isinstance(error, TilesError) else dropped
 
     def _dropped(self, box: Box, reason: str) -> Dropped:
         return Dropped(

@@ -20,6 +20,7 @@ from functools import cached_property, lru_cache
 import numpy as np
 
 from workflow.data.contract.off_grid import are_indices
+from workflow.data.tiles import TilesError
 from workflow.data.types import Array, Box, Dimension, Domain, Grid, Unit
 from workflow.errors import DataError
 from workflow.streams.openpmd.contents import Contents
@@ -223,7 +224,7 @@ class Meshes:
 def _row(component: str, shape: tuple[int, ...], box: Box, boxes: int) -> Span:
     """Return a box's row of a mesh that has one for each rank, or one for all."""
     if box.tile:
-        raise DataError(
+        raise TilesError(
             f"{component} has one row per rank and cannot be tiled. Remove source.tiles."
         )
     if shape[0] not in (1, boxes):

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from workflow.data.tiles import TilesError
 from workflow.data.types import Array, Box, Domain, Unit, offsets_are_lengths
 from workflow.errors import DataError
 from workflow.streams.openpmd.boxes import BoxLayout
@@ -316,7 +317,7 @@ class ParticleLocator:
             arrays, units = self._positions(species, axis)
             if not arrays:
                 there = ", ".join(self._contents.records.get(f"{species}/position", ["none"]))
-                raise DataError(
+                raise TilesError(
                     f"source.tiles: {species} has no position along {axis}; it has {there}"
                 )
             values = position_cells(arrays, units, species, axis, domain) if domain else None

@@ -32,6 +32,7 @@ GROUPS = "__openPMD_groups"
 RANK_TABLE = "/rankTable"
 PATCHES = "particlePatches"
 SNAPSHOT = "/data/snapshot"
+SUMMED = "billowSummed"  # attribute of a mesh that holds sums over the interval between outputs
 UNIT_LABEL = "billowUnit"  # attribute of a record whose unit is known only as text
 DIMENSIONS = "billowDimensions"  # attribute of a record: each `Dimension` of its file, as JSON
 JSON_SUFFIX = "_json"  # marks the JSON copy of a string list, since SST loses such lists
@@ -311,6 +312,8 @@ def _mesh(static: AttributeSet, form: IterationStructure, name: str, dimensions:
     )
     if unit.label:
         static.attributes[f"{mesh}/{UNIT_LABEL}"] = unit.label
+    if unit.summed:
+        static.attributes[f"{mesh}/{SUMMED}"] = np.uint32(1)
     static.group(mesh if "/" in name else form.base + MESHES)
 
 

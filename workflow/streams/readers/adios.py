@@ -215,6 +215,7 @@ class AdiosReader(StepReader):
             else:
                 self._end_of_data()
             return False
+        self._follows_restart |= self._files.is_leftover
         self._file = file
         self._file_is_empty = True
         is_followed = self._idle_s is not None and not self._files.is_series

@@ -56,6 +56,7 @@ class ArrayFileReader(StepReader):
         self._follows = idle_s is not None
         self._grows = self._follows and not self._files.is_series and not layout.has_trajectories
         self._seen = self._queued = 0  # outputs of a growing file
+        self._glimpses: list[int] = []  # of those that were taken
         self._look_at = -math.inf  # when a growing file is examined next
         self._watch = ChangeWatch()
         self._file = path
@@ -71,6 +72,8 @@ class ArrayFileReader(StepReader):
             while not self._sequence:
                 if not self._refill():
                     return None
+            if self._grows and self._store:
+                self._glimpses.append(self._sequence.glimpse(0))
             step = self._sequence.next()
         except DataError as e:
             raise self._skip(e) from e
@@ -106,6 +109,7 @@ class ArrayFileReader(StepReader):
     def _refill(self) -> bool:
         """Queue more outputs; return False and update the state if there are none now."""
         if (file := self._files.next()) is not None:
+            self._follows_restart |= self._files.is_leftover
             self._read_finished(file)
             return True
         if self._files.over:
@@ -148,12 +152,25 @@ class ArrayFileReader(StepReader):
             warn_once(str(file), f"the file {reason}, so it is skipped")
             self._incomplete = was_incomplete
             return
-        count = len(self._sequence)
         self._incomplete = file.is_file() and (is_locked(file) or not is_closed(file))
-        self._sequence.keep(self._queued, count - self._incomplete)
+        is_end = self._layout.files == "trajectories" or not self._files.has_more()
+        if is_end and (count := self._sequence.drop_unwritten()):
+            warn_once(str(file), f"{count} output(s) at the end were never written")
+        self._note_rewrite()
+        self._sequence.keep(self._queued, len(self._sequence))
         if self._incomplete:
-            message = f"{file} was not closed, so its last output is left out"
+            self._sequence.doubt_last()
+            message = f"{file} was not closed, so it may lack its last outputs"
             self._warnings.warn(message, message)
+
+    def _note_rewrite(self) -> None:
+        """Read the outputs of a growing file again that a restarted solver has replaced."""
+        unchanged = self._sequence.count_unchanged(self._glimpses)
+        if unchanged < len(self._glimpses):
+            self._sequence.go_back(unchanged)
+            del self._glimpses[unchanged:]
+            self._seen = self._queued = unchanged
+            self._follows_restart = True
 
     def _read_growing(self) -> bool:
         now = self._clock()
@@ -167,6 +184,8 @@ class ArrayFileReader(StepReader):
     def _load_growing(self, file: Path) -> bool:
         try:
             self._load(file, growing=True)
+            self._sequence.drop_unwritten()
+            self._note_rewrite()
         except MID_WRITE:  # the last look reports what remains
             return False
         count = len(self._sequence)

@@ -126,6 +126,7 @@ class ApiReader(StepReader):
             else:
                 self._note_quiet()
             return False
+        self._follows_restart |= self._files.is_leftover
         if is_locked(file):
             self._unclosed = True
             advice = "Raise source.idle_timeout_s" if self._follows else "Set source.follow=true"

@@ -67,6 +67,7 @@ class StepReader(abc.ABC):
         self._state = StreamState.RUNNING
         self._closed = False
         self._held: Iteration | None = None
+        self._follows_restart = False  # a format sets it for the next iteration
         self._quiet_since: float | None = None
         self._byte_counter: ByteCounter | None = None
         self._stats = {"iterations": 0.0, "bytes_read": 0.0, "gaps": 0.0, "last_iteration": -1.0}
@@ -94,6 +95,7 @@ class StepReader(abc.ABC):
             error = self._invalid(found.number, e)
             self._release_step()
             raise error from e
+        self._held.follows_restart, self._follows_restart = self._follows_restart, False
         self._stats["iterations"] += 1
         self._stats["last_iteration"] = float(found.number)
         return self._held

@@ -38,6 +38,7 @@ class VtkReader(ArrayFileReader):
         self._waiting: deque[float | None] = deque()  # the times to read from that file
         self._taken = 0  # of its outputs
         self._taken_until = -math.inf  # the last of their times
+        self._surplus = 0  # the file's outputs until then that were not taken
         self._graphs = graph_cache()
         case = openfoam_case(self._files.path)
         self._purged = PurgedTimes(case) if case and self._grows else None
@@ -118,11 +119,13 @@ class VtkReader(ArrayFileReader):
         earlier = sum((t or 0.0) <= self._taken_until for t in self._opened.times)
         has_gone_back = (self._opened.times[-1] or 0.0) < self._taken_until < math.inf
         if self._grows and self._taken and (has_gone_back or earlier > self._taken):
+            self._follows_restart |= has_gone_back or earlier - self._taken > self._surplus
             warn_once(
                 str(path),
                 f"the solver has gone back before the time {self._taken_until:g}, which was read. "
-                "Its repeated outputs are skipped, and a time window may span both attempts",
+                "Its repeated outputs are skipped",
             )
+        self._surplus = earlier - self._taken
         later: Sequence[float | None] = [
             t for t in self._opened.times if (t or 0.0) > self._taken_until
         ]

@@ -121,7 +121,8 @@ def _fill_invalid_cells(truth: Array, output: Array) -> tuple[Array, Array]:
     invalid = np.isnan(truth)
     if truth.shape != output.shape or not invalid.any():
         return truth, output
-    mean = np.nanmean(truth, axis=tuple(range(1, truth.ndim)), keepdims=True)
+    grid = tuple(range(1, truth.ndim))
+    mean = np.nansum(truth, grid, keepdims=True) / (~invalid).sum(grid, keepdims=True).clip(min=1)
     return np.where(invalid, mean, truth), np.where(invalid, mean, output)
 
 

@@ -232,6 +232,7 @@ class _Rollouts:
             history=spacing.history,
             horizon=max(FURTHEST, count_steps(steps[0].sample.arrays, spacing.history)),
             unforced=spacing.unforced,
+            is_steady=spacing.is_steady,
             extremes=request.extremes,
             restarts=restarts,
             apart=spacing.apart,

@@ -130,7 +130,7 @@ class ScoreScale:
             moments = self._reference.measure(
                 ragged.measurable(alone) if self._is_ragged else alone
             )
-            if f"{name}/mean" in moments and np.isfinite(moments[f"{name}/m2"]).all():
+            if f"{name}/mean" in moments and not np.isinf(moments[f"{name}/m2"]).any():
                 within = moments[f"{name}/m2"]
                 if name == TARGET and len(sample.whole_spread) == len(within):
                     of_whole = moments[f"{name}/count"] * np.square(sample.whole_spread)
