@@ -6,7 +6,6 @@ import xarray as xr
 
 import billow
 from tests.integration.reading import config_of, faults_in, waves
-from workflow.state.checkpoint import list_checkpoints
 
 pytestmark = pytest.mark.medium
 
@@ -57,8 +56,7 @@ def test_levels_and_tiles_on_land_are_skipped_with_one_line(tmp_path, inline):
     (line,) = faults_in(run)
     assert "declared as missing" in line
     assert (errors_of(run, values[30:]) < 0.7).all()
-    assert len(list_checkpoints(run.folder)) > 0
-    billow.run(resume=run.folder, inline=True)
+    billow.resume(run.folder, "limits.steps_after_end=42", inline=True)
     billow.export(run.folder, out=tmp_path / "sea.safetensors", allow_failing=True)
     exported = billow.load_model(tmp_path / "sea.safetensors")
     np.testing.assert_array_equal(exported(values[:1]), billow.load_model(run.folder)(values[:1]))

@@ -63,6 +63,13 @@ def test_the_room_for_later_outputs_is_not_read(tmp_path, name, steps_per_chunk,
     assert numbers_in(tmp_path / name) == [*range(10), last]
 
 
+def test_nor_is_the_room_of_a_store_with_many_chunks(tmp_path):
+    root = zarr.open_group(tmp_path / "a.zarr", mode="w")
+    for name in "uv":
+        root.create_array(name, shape=(10**6, 32), dtype="f4", chunks=(1, 16))[:3] = U[:3]
+    assert numbers_in(tmp_path / "a.zarr") == [0, 1, 2]
+
+
 def test_nor_is_room_that_holds_a_fill_value_of_the_writer(tmp_path):
     preallocate(tmp_path / "a.h5", None, 5, 5, fillvalue=-1).close()
     assert numbers_in(tmp_path / "a.h5") == [*range(5)]

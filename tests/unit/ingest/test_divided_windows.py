@@ -315,7 +315,7 @@ def test_a_box_that_blows_up_costs_only_its_own_windows(added_singly):
 
 def leaves_rest(i, frame):
     """One box moves a little, and the next by a billion times more."""
-    size = {3: 1e-9, 4: 1.0}.get(frame.box.index, 0.0) * (i >= 6)
+    size = {3: 1.0, 4: 1e9}.get(frame.box.index, 0.0) * (i >= 6)
     return changed(frame, "u", lambda u: size * u)
 
 

@@ -190,8 +190,8 @@ def test_a_series_refuses_another_unit(tmp_path):
 
 @pytest.mark.parametrize("options", [{}, {"compression": "gzip"}, {"fillvalue": 7}])
 @pytest.mark.parametrize("dtype", ["f4", "i2"])
-def test_unwritten_chunks_are_invalid_but_written_zeros_are_not(tmp_path, dtype, options):
-    expected = np.full((3, 5, 7), np.nan)
+def test_unwritten_chunks_have_the_fill_value(tmp_path, dtype, options):
+    expected = np.full((3, 5, 7), options.get("fillvalue", 0))
     with h5py.File(tmp_path / "a.h5", "w") as file:
         u = file.create_dataset("u", expected.shape, dtype, chunks=(2, 2, 3), **options)
         for array in (u, expected):
@@ -224,7 +224,7 @@ def test_absent_parts_of_a_virtual_dataset_are_invalid(tmp_path, caplog, rows, f
     with h5py.File(tmp_path / "all.h5", "w") as file:
         file.create_virtual_dataset("u", layout)
     if fault:
-        expected[:, rows[1]] = np.nan
+        expected[:, rows[1]] = 0 if fault == "mapping" else np.nan
         with h5py.File(tmp_path / "rank1.h5", "w") as file:
             name = "other" if fault == "dataset" else "u"
             file.create_dataset(name, (3, 3, 8), "f8", chunks=fault == "chunks" or None)
@@ -249,12 +249,12 @@ def test_a_rank_may_lag_in_an_unlimited_virtual_dataset(tmp_path):
 
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("written", [1, 2])
-def test_absent_zarr_chunks_are_invalid(tmp_path, caplog, version, written):
+def test_stored_zeros_at_the_end_of_a_zarr_array_are_read(tmp_path, caplog, version, written):
     group = zarr.open_group(tmp_path / "a.zarr", zarr_format=version)
     options = {"chunks": (1, 4, 4), "config": {"write_empty_chunks": True}}
     group.create_array("u", shape=(2, 4, 4), dtype="f4", **options)[:written] = 0
-    np.testing.assert_equal(values_of(tmp_path / "a.zarr")[:, 0, 0], [0, [np.nan, 0][written - 1]])
-    assert ("chunks of 'u' are absent" in caplog.text) == (written == 1)
+    np.testing.assert_equal(values_of(tmp_path / "a.zarr")[:, 0, 0], [0] * written)
+    assert ("never written" in caplog.text) == (written == 1)
 
 
 @pytest.mark.parametrize("form", ["CLASSIC", "64BIT_OFFSET", "64BIT_DATA"])

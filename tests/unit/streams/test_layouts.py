@@ -175,7 +175,8 @@ def test_the_layout_of_a_file_also_reads_the_steps_of_a_stream(tmp_path):
 
 def test_a_file_larger_than_memory_is_read_by_step_and_box(tmp_path):
     with h5py.File(tmp_path / "huge.h5", "w") as file:
-        file.create_dataset("u", (1000, 2**16, 2**16), "f8", chunks=(1, 64, 64))[0, 0, 1] = 7
+        u = file.create_dataset("u", (1000, 2**16, 2**16), "f8", chunks=(1, 64, 64))
+        u[0, 0, 1] = u[-1, 0, 1] = 7
     layout = SourceLayout.model_validate({"fields": MOVIE["fields"]})
     assert len(streams.describe(tmp_path / "huge.h5", layout=layout).iterations) == 1000
     reader = streams.open_reader("hdf5", tmp_path / "huge.h5", name="test", layout=layout)

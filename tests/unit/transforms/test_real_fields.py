@@ -178,7 +178,7 @@ def test_replay_widens_for_a_float64_sample(limit, tmp_path):
 @pytest.mark.parametrize("dtype", ["f4", "f8"])
 @pytest.mark.parametrize(
     ("value", "cells"),
-    [(np.nan, 40), (-9999, 40), (-999.9, 1), (9.96921e36, 20), (1e20, 20), (3e7, 1), (np.inf, 2)],
+    [(np.nan, 40), (-9999, 40), (-999.9, 1), (9.96921e36, 20), (1e20, 20), (3e9, 1), (np.inf, 2)],
 )
 def test_invalid_cells_are_named_and_left_out_of_the_statistics(value, cells, dtype, caplog):
     fields = [(280 + 10 * wave(i)).astype(dtype) for i in range(4)]
@@ -191,7 +191,8 @@ def test_invalid_cells_are_named_and_left_out_of_the_statistics(value, cells, dt
     assert np.isnan(batch["target"][:, 0, :cells]).all()
     expected = (valid - valid.mean()) / valid.std()
     np.testing.assert_allclose(batch["target"][:, 0, cells:], expected, atol=1e-4)
-    assert f"'u' of the simulation has {cells} invalid" in caplog.text
+    found = f"'u' of the simulation has {cells} invalid"
+    assert ("declared as missing" if np.isnan(value) else found) in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -36,13 +36,20 @@ def huge_cells(values: Array, gap: float = GAP) -> HugeCells | None:
     sample = sample[np.isfinite(sample)]
     if len(sample) <= 2 * MOST:
         return None
-    centre = np.median(sample.astype(np.float64))
-    distance = scratch.elementwise(lambda own: np.nan_to_num(np.abs(own - centre)), values)
-    limit = float(distance.max()) / gap
-    if not 0 < scratch.count(lambda own: own > limit, distance) <= MOST:
+    centre = np.float64(np.sort(sample)[len(sample) // 2])
+    distance = scratch.elementwise(lambda own: np.fmax(np.abs(own - centre), 0), values)
+    others = float(distance.max())
+    cells = None
+    while 0 < others < np.inf and _count_above(distance, others / gap) <= MOST:
+        cells = scratch.elementwise(np.greater, distance, np.array(others / gap))
+        others = float(distance.max(where=~cells, initial=0))
+    if cells is None:
         return None
-    cells = scratch.elementwise(lambda own: own > limit, distance)
-    least, others = float(distance[cells].min()), float(distance.max(where=~cells, initial=0))
-    peers = scratch.count(lambda own: own > others / 100, distance)
-    has_scale = others > CALM * min(1.0, least) and peers >= min(PEERS, values.size // 2)
+    least = float(distance[cells].min())
+    has_peers = _count_above(distance, others / 100) >= min(PEERS, values.size // 2)
+    has_scale = has_peers and others > CALM * min(1.0, least)
     return HugeCells(cells, least, others) if has_scale and least > gap * others else None
+
+
+def _count_above(values: Array, limit: float) -> int:
+    return scratch.count(lambda own: own > limit, values)

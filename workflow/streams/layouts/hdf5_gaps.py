@@ -13,7 +13,7 @@ import h5py
 import numpy as np
 
 from workflow.data.types import Array
-from workflow.streams.layouts.store import chunk_corners, slices, uniform_chunks, warn_once
+from workflow.streams.layouts.store import share_of_chunks, slices, uniform_chunks, warn_once
 from workflow.streams.openpmd.step import Span
 
 MAX_DEPTH = 4  # of virtual datasets whose sources are virtual too
@@ -62,7 +62,7 @@ class Gaps:
     def __init__(self, dataset: Any, depth: int = 0) -> None:
         self._dataset = dataset
         self._depth = depth
-        self._chunks = dataset.chunks
+        self.chunks = dataset.chunks
         self._is_virtual = dataset.is_virtual
         self._fill = 0 if dataset.dtype.kind == "V" else dataset.fillvalue
         self._fills = {self._fill}  # including those of incomplete sources
@@ -87,9 +87,17 @@ class Gaps:
         if self._is_virtual:
             where = slices(span)[: self._dataset.ndim]
             return float(any(_overlaps(source.vspace, where) for source in self._sources))
-        if not self._chunks:
+        if not self.chunks:
             return 0.0
-        return float(np.mean([at in self._written for at in chunk_corners(span, self._chunks)]))
+        return share_of_chunks(span, self.chunks, self._is_written, lambda: self._indices)
+
+    def _is_written(self, index: tuple[int, ...]) -> bool:
+        return tuple(i * n for i, n in zip(index, self.chunks, strict=True)) in self._written
+
+    @cached_property
+    def _indices(self) -> Array:
+        corners = np.array([*self._written], np.int64).reshape(-1, len(self.chunks))
+        return np.asarray(corners // self.chunks)
 
     def within(self, where: tuple[slice, ...], values: Array) -> Array | None:
         """Return a mask of the `values` at `where` that were not written, or None if all were."""
@@ -97,9 +105,9 @@ class Gaps:
             return self.without_source(where, values)
         if self.is_allocated:
             return None
-        absent = np.full(values.shape, not self._chunks)
-        for fill in {0, self._fill} if self._chunks else ():  # a writer may turn filling off
-            for corner, cells in uniform_chunks(values, where, self._chunks, fill):
+        absent = np.full(values.shape, not self.chunks)
+        for fill in {0, self._fill} if self.chunks else ():  # a writer may turn filling off
+            for corner, cells in uniform_chunks(values, where, self.chunks, fill):
                 absent[cells] = corner not in self._written
         return absent if absent.any() else None
 
@@ -110,9 +118,9 @@ class Gaps:
         if self._is_virtual:
             mapped = sum(source.cells for source in self._sources)
             return not self._broken and mapped >= dataset.size
-        if not self._chunks:
+        if not self.chunks:
             return bool(dataset.id.get_storage_size() or dataset.external)
-        counts = (-(-n // chunk) for n, chunk in zip(dataset.shape, self._chunks, strict=True))
+        counts = (-(-n // chunk) for n, chunk in zip(dataset.shape, self.chunks, strict=True))
         return bool(dataset.id.get_num_chunks() >= math.prod(counts))
 
     @cached_property

@@ -119,6 +119,9 @@ class Hdf5Store(FileStore):
     def stored_share(self, name: str, span: Span) -> float:
         return self._gaps_of(name).stored_share(span)
 
+    def chunk_shape(self, name: str) -> tuple[int, ...]:
+        return self._gaps_of(name).chunks or ()
+
     def blank(self, name: str) -> float:
         info = self.info(name)
         return (info and info.fill) or 0.0

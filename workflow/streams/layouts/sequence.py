@@ -144,7 +144,7 @@ class OutputSequence:
         for segment in segments:
             if times := self._unwritten.written_times(segment):
                 self._waiting.append((segment, times))
-            if times and times != segment.times:
+            if 1 < len(times) < len(segment.times):
                 self._doubtful.add((segment.member, times[-1]))
         return before - len(self)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Protocol
@@ -20,6 +20,7 @@ from workflow.streams.openpmd.step import Span, StreamWarnings
 NUMERIC = "biufc"  # kinds of dtype
 NOT_NUMERIC = "not an array of numbers"  # why a store does not offer an array
 BLOCK_BYTES = 2**26  # largest block that is read ahead
+FEW_CHUNKS = 1024  # that are looked up one by one
 CACHE_BYTES = 2**28  # of all such blocks
 
 
@@ -109,6 +110,10 @@ class FileStore(ABC):
     def stored_share(self, name: str, span: Span) -> float:
         """Return the share of a selection's chunks that the file has."""
         return 1.0
+
+    def chunk_shape(self, name: str) -> tuple[int, ...]:
+        """Return that of the pieces which are stored when any of their cells is written, or ()."""
+        return ()
 
     def blank(self, name: str) -> float:
         """Return the value that an array gives for cells that are not stored."""
@@ -237,10 +242,28 @@ def uniform_chunks(
             yield tuple(at + part.start for at, part in zip(low, where, strict=False)), cells
 
 
-def chunk_corners(span: Span, chunks: Sequence[int]) -> list[tuple[int, ...]]:
-    """Return the first cell of each chunk that a selection touches."""
-    axes = (range(at - at % n, at + count, n) for at, count, n in zip(*span, chunks, strict=False))
-    return [*itertools.product(*axes)]
+def share_of_chunks(
+    span: Span,
+    chunks: Sequence[int],
+    exists: Callable[[tuple[int, ...]], bool],
+    listed: Callable[[], Array],
+) -> float:
+    """Return the share of a selection's chunks that are stored.
+
+    Args:
+        span: The selection.
+        chunks: Their shape.
+        exists: Tests the chunk with this index along each axis.
+        listed: Returns the indices of all stored chunks, (chunks, axes), if many are asked for.
+    """
+    parts = zip(*span, chunks, strict=False)
+    axes = [range(at // n, (at + count - 1) // n + 1) for at, count, n in parts]
+    total = math.prod(map(len, axes))
+    if total <= FEW_CHUNKS:
+        return sum(map(exists, itertools.product(*axes))) / total
+    indices = listed()
+    is_inside = (indices >= [a.start for a in axes]) & (indices < [a.stop for a in axes])
+    return int(is_inside.all(axis=1).sum()) / total
 
 
 @lru_cache(maxsize=4096)

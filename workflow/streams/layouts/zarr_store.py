@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import base64
+import glob
+import re
 import warnings
 from collections.abc import Collection
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,11 +22,12 @@ from workflow.streams.layouts.store import (
     ArrayInfo,
     FileStore,
     as_attribute,
-    chunk_corners,
+    share_of_chunks,
 )
 from workflow.streams.openpmd.step import Span
 
 DIMENSIONS = "_ARRAY_DIMENSIONS"
+CHUNK_KEY = re.compile(r"(c[./])?\d+([./]\d+)*")
 
 
 class ZarrStore(FileStore):
@@ -32,6 +36,7 @@ class ZarrStore(FileStore):
     def __init__(self, path: Path) -> None:
         super().__init__()
         self._path = path
+        self._stored: dict[str, Array] = {}  # see `_listed`
         self._nodes: dict[str, Any]
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about other files in the folder, and string types
@@ -83,10 +88,26 @@ class ZarrStore(FileStore):
     def stored_share(self, name: str, span: Span) -> float:
         """Zarr also omits chunks that hold only the fill value, so `has_gaps` is False."""
         node = self._nodes[name]
-        chunks = node.shards or node.chunks
-        indices = (np.floor_divide(at, chunks).tolist() for at in chunk_corners(span, chunks))
-        keys = (node.metadata.encode_chunk_key(tuple(index)) for index in indices)
-        return float(np.mean([(self._path / node.path / key).exists() for key in keys]))
+        folder = self._path / node.path
+
+        def exists(index: tuple[int, ...]) -> bool:
+            return bool((folder / node.metadata.encode_chunk_key(index)).exists())
+
+        return share_of_chunks(span, self.chunk_shape(name), exists, partial(self._listed, name))
+
+    def _listed(self, name: str) -> Array:
+        """Return the indices of an array's stored chunks, (chunks, axes)."""
+        if name not in self._stored:
+            node = self._nodes[name]
+            folder = self._path / node.path
+            keys = glob.iglob("**", root_dir=folder, recursive=True)
+            found = (re.findall(r"\d+", key) for key in keys if CHUNK_KEY.fullmatch(key))
+            indices = [[*map(int, index)] for index in found if len(index) == node.ndim]
+            self._stored[name] = np.array(indices, np.int64).reshape(-1, node.ndim)
+        return self._stored[name]
+
+    def chunk_shape(self, name: str) -> tuple[int, ...]:
+        return tuple(self._nodes[name].shards or self._nodes[name].chunks)
 
     def blank(self, name: str) -> float:
         return float(np.real(self._nodes[name].fill_value or 0)) if self.info(name) else 0.0
