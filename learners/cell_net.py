@@ -5,9 +5,11 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
+from learners.runtime.tracing import is_traced
 from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
 
+BLOCK = 2**16  # features that a CPU predicts at once, so that they stay in its cache
 LEARNING_RATE = 0.02
 
 
@@ -65,8 +67,18 @@ class CellNet(nn.Module):
                 f"CellNet expects {self._inputs} input channels, but a sample has shape "
                 f"{tuple(fields.shape[1:])}. Set channels, history and extra_channels to match."
             )
-        features = nn.functional.glu(self.first(torch.movedim(fields, 1, -1).contiguous()))
+        cells = torch.movedim(fields, 1, -1).contiguous()
+        if torch.is_grad_enabled() or is_traced([fields]) or not fields.is_cpu:
+            correction = self._of_cells(cells)
+        else:
+            blocks = cells.flatten(0, -2).split(max(1, BLOCK // self.first.out_features))
+            correction = torch.cat([*map(self._of_cells, blocks)]).unflatten(0, cells.shape[:-1])
+        correction = torch.movedim(correction, -1, 1)
+        return fields[:, self._latest] + correction if self.adds_input else correction
+
+    def _of_cells(self, cells: Tensor) -> Tensor:
+        features = nn.functional.glu(self.first(cells))
         for layer in self.layers:
             features = features + nn.functional.glu(layer(features))
-        correction = torch.movedim(self.last(features), -1, 1)
-        return fields[:, self._latest] + correction if self.adds_input else correction
+        correction: Tensor = self.last(features)
+        return correction

@@ -12,8 +12,10 @@ from __future__ import annotations
 import argparse
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -147,7 +149,7 @@ def states_of(case: Case) -> dict[str, Array]:
     return {name: values[rows] for name, values in joined.items()}
 
 
-def trained(case: Case, seeds: Sequence[int], overrides: Sequence[str]) -> Iterator[Any]:
+def trained(case: Case, seeds: Sequence[int], overrides: Sequence[str]) -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="billow-bench-") as name:
         folder = Path(name)
         config = call([*BILLOW, "init", "--from", case.generator])
@@ -155,11 +157,18 @@ def trained(case: Case, seeds: Sequence[int], overrides: Sequence[str]) -> Itera
         for seed in seeds:
             train = [*BILLOW, "run", f"{name}/config.yaml", f"seed={seed}", "learners.threads=1"]
             call([*train, *overrides, "--inline", "--out", f"{name}/run-{seed}"])
-            yield billow.load_model(folder / f"run-{seed}")
+            yield folder / f"run-{seed}"
 
 
-def results_of(case: Case, models: Iterable[Any]) -> dict[str, Result]:
-    """Return those of the solver, of any coarser ones, and the median one of some models."""
+def forms_of(run: Path) -> dict[str, billow.Surrogate]:
+    """Return the model of a run as PyTorch computes it, and as its ONNX export does."""
+    with tempfile.TemporaryDirectory(prefix="billow-bench-") as name:
+        call([*BILLOW, "export", run, "--out", f"{name}/model.onnx", "--allow-failing"])
+        return {"model": billow.load_model(run), "ONNX": billow.load_model(f"{name}/model.onnx")}
+
+
+def results_of(case: Case, folders: Iterable[Path]) -> dict[str, Result]:
+    """Return those of the solver, of any coarser ones, and the median ones of some runs."""
 
     def solvers() -> list[Any]:
         return [*map(case.solver, TEST_SEEDS)]
@@ -173,16 +182,16 @@ def results_of(case: Case, models: Iterable[Any]) -> dict[str, Result]:
     for mixture in COARSE if case.is_whole else ():
         runs, time_us = solved([hydrogen_of(mixture, seed) for seed in TEST_SEEDS])
         found[f"solver on {mixture.cells} cells"] = scored(runs, truths, time_us, first)
-    each = []
-    for model in models:
+    each: dict[str, list[Result]] = defaultdict(list)
+    for form, model in (pair for folder in folders for pair in forms_of(folder).items()):
         if case.is_whole:
             runs, time_us = rolled_out(model, solvers())
         else:
             runs, _ = solved(solvers(), model)
             time_us = float(np.median([timed(partial(model, states), BATCH)[1] for _ in range(9)]))
-        each.append(scored(runs, truths, time_us, first))
-        print(each[-1], flush=True)
-    return found | {"model": Result._make(np.median(each, axis=0).tolist())}
+        each[form].append(scored(runs, truths, time_us, first))
+        print(form, each[form][-1], flush=True)
+    return found | {form: Result._make(np.median(own, 0).tolist()) for form, own in each.items()}
 
 
 def compare(
@@ -195,11 +204,11 @@ def compare(
     for method, result in results.items():
         table.add_row(method, *(f"{value:.3g}" for value in result))
     Console().print(table)
-    model = results.pop("model")
+    models = {form: results.pop(form) for form in ("model", "ONNX")}
     rows = []
-    for method, solver in results.items():
-        rows.append(row(f"{name}: model", "RMSE [K]", model.rmse, method, solver.rmse))
-        rows.append(row(f"{name}: model", "µs", model.time_us, method, solver.time_us))
+    for (form, model), (method, solver) in product(models.items(), results.items()):
+        rows.append(row(f"{name}: {form}", "RMSE [K]", model.rmse, method, solver.rmse))
+        rows.append(row(f"{name}: {form}", "µs", model.time_us, method, solver.time_us))
     return rows
 
 

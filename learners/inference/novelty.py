@@ -18,7 +18,7 @@ from workflow.errors import CheckpointError
 USUAL_NOVELTY = 2.0  # standard deviations of the training data that are no anomaly
 FAR_NOVELTY = 4.0  # from which a call warns
 MARGIN = 0.25  # of the range of the training data, by which a value may exceed it
-MAX_CELLS = 4096  # of a sample, that a call examines
+MAX_CELLS = 1024  # of a sample, that a call examines
 TOPIC = "novelty"
 
 
