@@ -71,8 +71,9 @@ class CellNet(nn.Module):
         if torch.is_grad_enabled() or is_traced([fields]) or not fields.is_cpu:
             correction = self._of_cells(cells)
         else:
-            blocks = cells.flatten(0, -2).split(max(1, BLOCK // self.first.out_features))
-            correction = torch.cat([*map(self._of_cells, blocks)]).unflatten(0, cells.shape[:-1])
+            blocks = torch.split(cells.flatten(0, -2), max(1, BLOCK // self.first.out_features))
+            rows = torch.cat([*map(self._of_cells, blocks)])
+            correction = torch.unflatten(rows, 0, cells.shape[:-1])
         correction = torch.movedim(correction, -1, 1)
         return fields[:, self._latest] + correction if self.adds_input else correction
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -88,8 +88,8 @@ class Augmenter:
         if type(first) is Rows and not others and not stored.any_stored(data):  # many small ones
             return RawSamples(first.drawn(data, rng) | context, self._normaliser, moments).gather()
         wholes = ragged.split(data)
-        places = [None] * len(wholes) if places is None else places
-        samples = [self._drawn(one, at, rng) for one, at in zip(wholes, places, strict=True)]
+        each: Iterable[Array | None] = [None] * len(wholes) if places is None else places
+        samples = [self._drawn(one, at, rng) for one, at in zip(wholes, each, strict=True)]
         for name in () if self._meshes else wholes[0]:
             shapes = sorted({sample[name].shape for sample in samples})
             if len(shapes) > 1:

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from workflow.data.fill_values import MIN_FILL
 from workflow.data.types import Array
-from workflow.data.windows.division import MIN_FILL
 
 FIELDS = "transforms.fields:"
 SAME = 1e-6  # relative difference from a fill value

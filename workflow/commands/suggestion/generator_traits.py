@@ -66,7 +66,7 @@ def sets_start(first: Arrays, changed: Arrays, value: float, *, is_table: bool) 
 
 def _is_shifted_or_scaled(first: Array, changed: Array) -> bool:
     first, changed = (np.nan_to_num(values) for values in (first, changed))
-    factor = np.vdot(first, changed) / max(np.vdot(first, first), np.finfo(float).tiny)
+    factor = np.vdot(first, changed) / np.maximum(np.vdot(first, first), np.finfo(float).tiny)
     residual = np.minimum(np.ptp(changed - first), abs(changed - factor * first).max())
     return bool(
         residual <= UNIFORM * abs(changed).max() and residual < abs(changed - first).max() / 100

@@ -107,7 +107,8 @@ class Unwritten:
             at[axis] += first
             size[axis] = min(rows, count[axis] - first)
             (values,) = self._store.fetch([(view.name, (tuple(at), tuple(size)))])
-            found += np.count_nonzero(np.isnan(values) if math.isnan(blank) else values == blank)
+            is_blank = np.isnan(values) if math.isnan(blank) else values == blank
+            found += int(is_blank.sum())
         return found / cells
 
 
