@@ -40,7 +40,7 @@ def tensor_without_fills(
 
     As in training, a value that `Mask` does not name is data if it lies within the range of its
     channel. A uniform channel, such as a parameter, has no fill values. The first `cut_channels`
-    are only a part of their fields, and so may consist of nothing else.
+    are levels or parts of fields, and so may consist of nothing else.
     """
     if x.ndim < 3:
         return x

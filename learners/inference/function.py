@@ -143,12 +143,19 @@ class PhysicalFunction:
             return output
         return output.masked_fill(latest.isnan(), math.nan)
 
+    @cached_property
+    def _frame_channels(self) -> int:
+        trained = self._trained
+        return input_frames(trained.about) * len(trained.contract.channels([TARGET]))
+
     def _without_fills(self, inputs: Tensors) -> Tensors:
         about = self._trained.about
         masked = {}
         for name, x in inputs.items():
             is_cut = name == INPUT and about.get("part")
             fields = x.shape[1] - self.parameters.appended_to(name) if is_cut else 0
+            if name == INPUT:  # a level of a state may lie wholly below the sea floor
+                fields = max(fields, self._frame_channels)
             masked[name] = tensor_without_fills(x, self._fills, about, cut_channels=fields)
         return masked
 

@@ -332,7 +332,8 @@ class Surrogate:
                 simulation's own dict of fields gives such a dict, with an axis of steps.
             steps: Number of model steps.
             given: The fields of `NextStep.given`: (samples, channels, *grid) if they are static, or
-                (samples, steps, channels, *grid) at the end of each step.
+                (samples, steps, channels, *grid) at the end of each step, or with a `stride` as the
+                mean over its outputs.
             parameters: The parameters that the model takes, by name: numbers, (samples,) or
                 (samples, steps).
             time_s: If the model takes the time, that of the latest initial frame, or

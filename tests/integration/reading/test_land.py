@@ -63,6 +63,14 @@ def test_levels_and_tiles_on_land_are_skipped_with_one_line(tmp_path, inline):
     assert billow.evaluate(run.folder, tmp_path / "sea.nc", out=tmp_path / "scores")["samples"]
 
 
+def test_a_model_masks_a_level_that_holds_only_the_fill_value(tmp_path):
+    values = sea()
+    values[:, 2] = values[..., :16] = -9999
+    model = billow.load_model(train(tmp_path, "sea", values, "limits.steps_after_end=0").folder)
+    masked = np.where(values == -9999, np.nan, values)
+    np.testing.assert_array_equal(model(values[:2]), model(masked[:2]))
+
+
 def test_boxes_that_all_lose_their_valid_cells_are_a_fault(tmp_path):
     values = sea()
     values[44:] = np.nan
