@@ -64,8 +64,9 @@ class ChannelErrors:
         if not self._squares:
             return {}
         squares = np.ma.masked_where(np.isnan(self._squares), self._squares)
-        errors = np.sqrt(squares.mean(axis=0).filled(0))
-        return {channel_name(names, i): float(errors[i]) for i in np.argsort(-errors).tolist()}
+        errors = np.sqrt(squares.mean(axis=0).filled(np.nan))
+        scored = (i for i in np.argsort(-errors).tolist() if not np.isnan(errors[i]))
+        return {channel_name(names, i): float(errors[i]) for i in scored}
 
 
 def some_cells(field: Array, most: int = MOST_CELLS) -> Array:

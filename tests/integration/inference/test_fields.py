@@ -222,7 +222,7 @@ def test_bad_input_is_refused(run, source, exported, tmp_path, capsys):
         ((run, source, out, "--on", source), "takes one simulation"),
         ((run, source, out, "--skip-every=1"), "0 or at least 2"),
         ((run, write(tmp_path / "w.bp5", [{"w": wave(0)}]), out), "need u; the source contains w"),
-        ((run, write(tmp_path / "fast.bp5", waves(6), period=1), out), "5 iterations apart"),
+        ((run, write(tmp_path / "fast.bp5", waves(6), period=2), out), "divides the step"),
     ]:
         assert main(command(*arguments)) == 2
         assert words in capsys.readouterr().err
@@ -359,12 +359,11 @@ def test_an_onnx_export_needs_neither_the_network_nor_trust(run, source, tmp_pat
 
 
 @pytest.mark.medium
-def test_a_source_with_half_the_time_step(run, tmp_path, capsys):
+def test_a_source_with_half_the_time_step(run, tmp_path):
     source = write(tmp_path / "in.bp5", waves(3), 2 * PERIOD, dt=0.5)
     assert infer(run, source, tmp_path / "out.bp5")[-1]["forecast_iteration"][0] == 6 * PERIOD
-    source = write(tmp_path / "close.bp5", waves(3), PERIOD, dt=0.5)
-    assert main(command(run, source, tmp_path / "refused.bp5")) == 2
-    assert "these are 2.5 s" in capsys.readouterr().err
+    source = write(tmp_path / "close.bp5", waves(6), PERIOD, dt=0.5)
+    assert infer(run, source, tmp_path / "close-out.bp5")[-1]["forecast_iteration"][0] == 6 * PERIOD
 
 
 @pytest.mark.slow

@@ -229,7 +229,7 @@ def test_other_quantities_and_time_steps_are_refused(capsys):
     for path, words in [
         (series("flux.bp5", units={"u": "kg/m^2/s"}), "unit m^-2 kg s^-1"),
         (series("turned.bp5", "xz"), "components ['u/x', 'u/z']"),
-        (series("slow.bp5", dt=3.0), "these are 3 s"),
+        (series("slow.bp5", dt=3.0), "these outputs are 3 s"),
         (series("fine.bp5", spacing=0.5), "grid spacing is 0.5 m in x"),
     ]:
         for command in ("evaluate", "infer") if path.startswith("f") else ("evaluate",):

@@ -62,7 +62,7 @@ def test_configs_are_simulated_and_unrolled_and_a_resume_is_exact(caplog):
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"dt": 0.1}, r"0\.25 s .* these are 0\.1 s"),
+        ({"dt": 0.1}, r"0\.25 s .* these outputs are 0\.1 s"),
         ({"units": {"u": "m"}}, "has the unit m"),
         ({"outputs": 1}, "no frame produced a sample"),
         ({"path": "other.bp5"}, "no such recording"),

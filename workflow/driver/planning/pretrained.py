@@ -27,6 +27,7 @@ from workflow.streams.layouts.numbering import ListedOutput
 log = logging.getLogger(__name__)
 
 KEY = "learners.model.init_from"
+NEW_STEP = "The run takes only its weights, and learns the new step."
 SAME_STEP = 0.1  # relative difference up to which the weights of a model fit another time step
 ONLY_WEIGHTS = "To take only its weights, set learners.model.keep_statistics=false."
 
@@ -199,7 +200,7 @@ class PretrainedCheck:
         if self._keeps_statistics:
             found = [d._replace(doubt=d.doubt and f"{d.doubt} {ONLY_WEIGHTS}") for d in found]
         else:
-            found = [d for d in found if d.topic != "step"]  # the run learns its own
+            found = [d._replace(doubt=NEW_STEP) if d.topic == "step" else d for d in found]
             found = [d._replace(doubt=d.doubt or "Its weights may be of no use.") for d in found]
         if refusal := self._check.judge(found):
             raise ConfigError(f"{KEY}: {refusal}. {ONLY_WEIGHTS}")
