@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from learners.deploy import torchscript
+from learners.deploy import pt2, torchscript
 from learners.deploy.agreement import check, free_grids
 from learners.deploy.measurement import ERROR, LOSS, SIZE, Version, compare
 from learners.deploy.reconstruction import (
@@ -96,7 +96,7 @@ class Exporter:
         self._replayed, self._held_out = (_stack(some, dtypes) for some in (replayed, held_out))
         self._encoding = Encoding(options.quantize or "tensor-train", options.tensor_train or 0)
         self._graphs: list[Graph] = []  # the original, and the one without skipped blocks
-        self._script: torchscript.Script | None = None
+        self._script: torchscript.Script | pt2.Program | None = None
         self._parts: list[Part] = []
         self._calibration: Sequence[Batch] = ()
         self.initial: dict[str, Encoded] = {}
@@ -143,13 +143,15 @@ class Exporter:
             self._note_coverage(surrogate)
         if options.format == "torchscript":
             self._script = self._capture(torchscript.capture, surrogate, methods, samples)
+        if options.format in ("onnx", "pt2") and not methods:
+            raise ConfigError(
+                f"Cannot export {type(model).__name__} as a graph: it defines only a loss. Add a "
+                "method predict(network, arrays) that returns its outputs by array name."
+            )
+        if options.format == "pt2":
+            self._script = self._capture(pt2.capture, surrogate, methods, samples)
         if options.format == "onnx":
             require_onnx("onnxscript")
-            if not methods:
-                raise ConfigError(
-                    f"Cannot export {type(model).__name__} to ONNX: it defines only a loss. Add a "
-                    "method predict(network, arrays) that returns its outputs by array name."
-                )
             if sum(array.nbytes for array in self._original[0].values()) > MAX_ONNX_BYTES:
                 raise ConfigError("An ONNX file holds at most 2 GiB. Use --format safetensors.")
             whole = [self._assemble(*self._original)] if options.skip_blocks else []
@@ -302,7 +304,7 @@ class _File:
         self,
         arrays: Mapping[str, Array],
         about: Mapping[str, Any],
-        graph: Graph | torchscript.Script | None,
+        graph: Graph | torchscript.Script | pt2.Program | None,
         encoded: Mapping[str, Encoded],
     ) -> None:
         self.arrays, self.about, self.graph = with_encoded(arrays, encoded), dict(about), graph
@@ -312,8 +314,9 @@ class _File:
         if graph is None:
             self.content = serialise(self.arrays, public_header(self.about))
             return
-        if isinstance(graph, torchscript.Script):
-            self.about["torchscript"] = {"inputs": graph.inputs, "outputs": graph.outputs}
+        if isinstance(graph, torchscript.Script | pt2.Program):
+            key = "pt2" if isinstance(graph, pt2.Program) else "torchscript"
+            self.about[key] = {"inputs": graph.inputs, "outputs": graph.outputs}
             self.content = graph.serialise(public_header(self.about))
             return
         from learners.deploy import onnx_kernels

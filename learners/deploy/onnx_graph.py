@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import io
-import logging
 import re
-import traceback
-import warnings
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext, redirect_stderr
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,30 +12,25 @@ import numpy as np
 import onnx
 import torch
 from onnxscript import opset18
-from torch import Tensor, nn
-from torch.fx.experimental.symbolic_shapes import is_concrete_int
 
-from learners.deploy.agreement import CHECKED_SAMPLES, TOLERANCE, check, grid_limits
+from learners.deploy.agreement import TOLERANCE, check, grid_limits
 from learners.deploy.complex_ops import real_arithmetic
 from learners.deploy.measurement import Runner
 from learners.deploy.nearest import ExactNearest
 from learners.deploy.onnx_guards import add_guards
 from learners.deploy.onnx_kernels import prune
-from learners.deploy.traced_outputs import output_names, repeatable_outputs
-from learners.inference.encodings import describe_layer
+from learners.deploy.torch_export import TracedFunction, quiet, refusal, samples_to_check
+from learners.deploy.traced_outputs import output_names
 from learners.inference.function import Results, Tensors
 from learners.inference.methods import Output
 from learners.inference.onnx_file import open_session
 from learners.inference.onnx_scatter import remove_races
-from learners.inference.physical import PhysicalModule, needed_inputs
 from learners.inference.surrogate import Surrogate
 from learners.state.snapshots import WEIGHTS
-from workflow.data.plugins import shorten
 from workflow.data.types import Array
 from workflow.errors import ConfigError
 
 OPSET = 20
-MAX_BOUND = 1024
 op: Any = opset18
 
 
@@ -77,23 +68,12 @@ def capture(
     Raises:
         ConfigError: A layer cannot be exported, or the graph does not agree with torch.
     """
-    batch = {name: values.take(range(5), axis=0, mode="wrap") for name, values in samples.items()}
-    function = _Function(surrogate, methods, batch, bool(any_grid))
-    needs, dynamic = dict(surrogate.model.needs()), torch.export.Dim
-    for name in batch if any_grid is True else any_grid or ():
-        values = batch[name]
-        needs[name] = needs.get(name) or (*values.shape[1:2], *[None] * (values.ndim - 2))
-    axes = tuple(
-        {0: dynamic.DYNAMIC}
-        | {i: dynamic.AUTO for i, size in enumerate(needs.get(name) or (), 1) if size is None}
-        for name in function.inputs
-    )
+    function = _Function(surrogate, methods, samples, bool(any_grid))
     outputs = output_names(function.outputs, function.inputs)
     layers: dict[str, str] = {}  # by node name
     try:
-        with _quiet(), function.tracing(), torch.no_grad():
-            example = tuple(torch.tensor(batch[name]) for name in function.inputs)
-            program = torch.export.export(function, (example,), dynamic_shapes=(axes,))
+        program = function.export(samples if any_grid is True else any_grid or ())
+        with quiet():
             converted: Any = torch.onnx.export(
                 program,
                 opset_version=OPSET,
@@ -107,41 +87,28 @@ def capture(
             for value in model.graph.input
         }
         graph = Graph(model, shapes, outputs)
-        # A branch on the batch size leaves an upper bound, beyond which the graph may be wrong.
-        bounds = [int(r.upper) for r in program.range_constraints.values() if r.upper <= MAX_BOUND]
-        most = max([CHECKED_SAMPLES, *(bound + 1 for bound in bounds)])
         run = graph.runner()
-        check(graph, run, surrogate, samples, TOLERANCE, max_samples=most)
+        check(graph, run, surrogate, samples, TOLERANCE, max_samples=samples_to_check(program))
         add_guards(model.graph, grid_limits(graph, run, surrogate, samples))
     except ConfigError:
         raise
     except Exception as e:  # tracing runs the user's code, and each exporter stage has own types
-        raise _refusal(e, surrogate.network, layers) from e
+        raise refusal(e, surrogate.network, "ONNX", layers) from e
     return graph
 
 
-class _Function(PhysicalModule):
+class _Function(TracedFunction):
     """Adds what ONNX needs: real arithmetic, exact interpolation and the passing on of NaN."""
 
     def __init__(
         self,
         surrogate: Surrogate,
         methods: Sequence[str],
-        batch: Mapping[str, Array],
+        samples: Mapping[str, Array],
         any_grid: bool,
     ) -> None:
-        outputs = repeatable_outputs(surrogate, methods, batch, "ONNX")
-        super().__init__(surrogate, methods, needed_inputs(surrogate, methods, batch))
-        self.outputs = outputs
+        super().__init__(surrogate, methods, samples, "ONNX")
         self._any_grid = any_grid
-        self._batch_size: list[Any] = []
-        self.warm_up(batch)
-
-    def forward(self, inputs: tuple[Tensor, ...]) -> tuple[Tensor, ...]:  # type: ignore[override]
-        self._batch_size[:] = [inputs[0].shape[0]]
-        results = self.unchecked(dict(zip(self.inputs, inputs, strict=True)))
-        self._batch_size.clear()
-        return tuple(results.values())
 
     def call_model(self, tensors: Tensors) -> Results:
         if not self._batch_size:  # the warm-up
@@ -155,21 +122,6 @@ class _Function(PhysicalModule):
             key: y + invalid.to(y.dtype).reshape(-1, *[1] * (y.ndim - 1))
             for key, y in outputs.items()
         }
-
-    @contextmanager
-    def tracing(self) -> Iterator[None]:
-        """Keep the number of samples symbolic, and fail in the layer that makes it a constant."""
-
-        def require_symbolic(*_: Any) -> None:
-            if self._batch_size and is_concrete_int(self._batch_size[0]):
-                raise ValueError("it works for only one batch size, as a loop over samples does")
-
-        with ExitStack() as stack:
-            stack.enter_context(self.symbolic_lengths())
-            for module in self.network.modules():
-                if not isinstance(module, torch.jit.ScriptModule):
-                    stack.enter_context(module.register_forward_hook(require_symbolic))
-            yield
 
 
 def _tidy(
@@ -209,42 +161,6 @@ def _tidy(
     remove_races(model.graph)
     prune(model.graph)
     return model
-
-
-def _refusal(error: BaseException, network: nn.Module, layers: Mapping[str, str]) -> ConfigError:
-    """Name the layer from the innermost module or graph node that an error passed through."""
-    paths, path = {id(module): name for name, module in network.named_modules()}, ""
-    while True:
-        for frame, _ in traceback.walk_tb(error.__traceback__):
-            path = paths.get(id(frame.f_locals.get("self")), path)
-            if isinstance(node := frame.f_locals.get("node"), torch.fx.Node):
-                for name, _ in node.meta.get("nn_module_stack", {}).values():
-                    path = name.removeprefix("network.") if "network." in name else path
-        if error.__cause__ is None:
-            break
-        error = error.__cause__
-    reason = (str(error).strip() or type(error).__name__).splitlines()[0]
-    if named := re.search(r"\bn\d+_", reason):
-        path = layers.get(named[0], path)
-    if "data-dependent" in reason:
-        reason = "its control flow or shapes depend on the values of a tensor"
-    layer = describe_layer(network, path if path in paths.values() else "")
-    return ConfigError(
-        f"Cannot export {layer} to ONNX: {shorten(reason, 300).rstrip('.')}. Change the layer, or "
-        "use --format safetensors."
-    )
-
-
-@contextmanager
-def _quiet() -> Iterator[None]:
-    """Hide the exporter's deprecation notices and the partial graphs that it prints on failure."""
-    before = logging.root.manager.disable
-    logging.disable(logging.ERROR)
-    try:
-        with warnings.catch_warnings(action="ignore"), redirect_stderr(io.StringIO()):
-            yield
-    finally:
-        logging.disable(before)
 
 
 # ---------------------------------------------------------------- operators that torch omits

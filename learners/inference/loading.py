@@ -223,7 +223,7 @@ def _read(path: Path) -> tuple[dict[str, Array], dict[str, Any], bytes | None]:
             raise CheckpointError(
                 f"{path} cannot be read as a `billow export` file: it seems to be from torch.save. "
                 "To train from its weights, name it in learners.model.init_from. Load a "
-                "TorchScript export with torch.jit.load."
+                "TorchScript export with torch.jit.load, and a .pt2 one with torch.export.load."
             )
         if start[:1] == b"\x08" and start[8:] != b"{":  # ONNX's version field, not a JSON length
             require_onnx()

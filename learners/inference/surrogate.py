@@ -13,10 +13,12 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.utils._pytree import tree_leaves
 
 from learners.components.field_memory import RecurrentMemory, channel_count
 from learners.context import context_tensors
 from learners.inference.fill_values import as_tensor, without_fills
+from learners.inference.foreign_arrays import for_any_library
 from learners.inference.function import PhysicalFunction
 from learners.inference.named_call import NamedCall
 from learners.inference.parameters import Named, as_dict, device_of
@@ -130,12 +132,14 @@ class Surrogate:
         """What all the methods below call."""
         return PhysicalFunction(self)
 
+    @for_any_library
     def __call__(self, *inputs: Any, parameters: Named = None, time_s: Any = None) -> Any:
         """Predict from the model's inputs (samples, ...), in the order of its `inputs`.
 
-        NumPy arrays give an array, and tensors give a differentiable tensor; see `module`. Several
-        results are a tuple. One dict of arrays gives a dict. So does the simulation's own dict of
-        fields, in its units and forms. For the keywords, see `predict`.
+        NumPy arrays give an array, and tensors give a differentiable tensor; see `module`. Arrays
+        of CuPy or JAX give their own kind. Several results are a tuple. One dict of arrays gives a
+        dict. So does the simulation's own dict of fields, in its units and forms. For the keywords,
+        see `predict`.
         """
         if len(inputs) == 1 and self._names_fields(inputs[0]):
             fields, named = inputs[0], self._named_call
@@ -242,6 +246,7 @@ class Surrogate:
             return nullcontext()
         return seeded_rng(int(seed), self.device)
 
+    @for_any_library
     def predict(
         self,
         arrays: Any,
@@ -310,6 +315,7 @@ class Surrogate:
             return {TARGET: output}
         return {name: y for (_, name), y in self.function.on_arrays(arrays, [method]).items()}
 
+    @for_any_library
     def rollout(
         self,
         state: Array | Tensor | Mapping[str, Any] | str | os.PathLike[str],
@@ -321,10 +327,12 @@ class Surrogate:
         mesh: Mapping[str, Any] | None = None,
         seed: int | None = None,
         draws: int | None = None,
+        keep_graph: bool = False,
     ) -> Any:
         """Advance a model trained with `NextStep`, feeding it its own output.
 
-        If any argument is a tensor, the result is one, and is differentiable in all of them.
+        If any argument is a tensor, or an array of CuPy or JAX, so is the result. A tensor is
+        differentiable if an argument requires a gradient.
 
         Args:
             state: The initial frames, oldest first: (samples, history x channels, *grid). A path
@@ -342,6 +350,8 @@ class Surrogate:
                 with or without a leading axis of samples.
             seed: Makes the draws of a stochastic network repeatable.
             draws: The number of independent rollouts from each state.
+            keep_graph: Make a tensor differentiable in the weights in any case. The graph holds the
+                activations of all steps.
 
         Returns:
             The frame after each step, (samples, steps, channels, *grid), or with `draws`,
@@ -362,6 +372,7 @@ class Surrogate:
                 time_s=time_s,
                 seed=seed,
                 draws=draws,
+                keep_graph=keep_graph,
             )
             return named.split(frames, leading, state)
         if isinstance(state, str | os.PathLike):
@@ -386,7 +397,9 @@ class Surrogate:
             axes=model.examples[INPUT].ndim if INPUT in model.examples else 3,
             memory=memory,
         )
-        with self.seeded(seed):
+        arguments = tree_leaves([state, given, dict(as_dict(parameters)), time_s, dict(mesh or {})])
+        keep_graph |= any(isinstance(one, Tensor) and one.requires_grad for one in arguments)
+        with self.seeded(seed), nullcontext() if keep_graph else torch.no_grad():
             drawn = [once() for _ in _count(1 if draws is None else draws)]
         return drawn[0] if draws is None else library_of(drawn[0]).stack(drawn, axis=1)
 

@@ -1,4 +1,4 @@
-"""Turn a simulation's NumPy arrays into frames, for `billow.Writer` and for generators."""
+"""Turn a simulation's arrays into frames, for `billow.Writer` and for generators."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from typing import Any, TypeGuard
 
 import numpy as np
 
+from workflow.data.arrays.foreign import on_host
 from workflow.data.contract import off_grid
 from workflow.data.types import (
     CHARGE,
@@ -209,7 +210,7 @@ def flatten(given: Any, what: str, prefix: str = "") -> dict[str, Array]:
         if np.ma.is_masked(value):
             raise DataError(f"'{name}' has masked values. Replace them with filled().")
         try:
-            array = np.asarray(value)
+            array = on_host(value)
         except (TypeError, ValueError, RuntimeError) as e:
             raise DataError(f"'{name}' cannot be converted to a NumPy array: {e}") from e
         arrays[name] = array.astype(stored_type(array.dtype, name), copy=False)

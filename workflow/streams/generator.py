@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 
 from workflow.data import plugins
+from workflow.data.arrays.foreign import on_host
 from workflow.data.protocols import Producer
 from workflow.data.types import Frame, Hosting, Series
 from workflow.errors import ConfigError, DataError
@@ -178,7 +179,7 @@ class GeneratorProducer:
 def _real(name: str, value: Any) -> float:
     if "complex" not in str(getattr(value, "dtype", "")):  # `float` would drop the imaginary part
         with suppress(TypeError, ValueError, RuntimeError):
-            return float(value)
+            return float(on_host(value))
     raise DataError(f"'{name}' must be one real number, got {value!r}.")
 
 

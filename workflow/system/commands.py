@@ -19,7 +19,7 @@ FLAG = re.compile(
     r"|(?<![^\s(])--(?P<name>out|on|resume|inline|plot|rollout|draws|trained-on|format|method"
     r"|quantize|tensor-train|skip-blocks|modules|calibration-steps|trust|allow-changed-code"
     r"|allow-failing)(?![\w-])"
-    r"(?: (?P<value>safetensors|onnx|torchscript|(?<=trust )\w+))?"
+    r"(?: (?P<value>safetensors|onnx|pt2|torchscript|(?<=trust )\w+))?"
 )
 
 

@@ -168,11 +168,14 @@ def test_the_closure_cuts_the_error_tenfold_also_in_fortran(tmp_path):
     assert len(set(re.findall(r"weights of step (\d+)", solvers.output()))) > 2
     compilers = os.environ | {"PATH": f"{PREFIX}/bin:{os.environ['PATH']}"}
     make = ["make", f"PYTHON={sys.executable}", f"ONNXRUNTIME={ONNXRUNTIME}"]
-    for program, file in (("coarse", "m.onnx"), ("coarse_libtorch", "m.torchscript")):
+    programs = {"coarse": "m.onnx", "coarse_aoti": "m.pt2", "coarse_libtorch": "m.torchscript"}
+    for program, file in programs.items():
         with started(tmp_path, "export", "run", "--out", file, "--allow-failing") as export:
             assert export.wait(timeout=120) == 0, export.output()
         subprocess.run([*make, program], env=compilers, check=True)
-        printed = subprocess.check_output([*script, "test", "m.onnx", f"./{program}", file])
+        loaded = file.replace(".pt2", ".compiled.pt2")
+        subprocess.run([*make, loaded], check=True)
+        printed = subprocess.check_output([*script, "test", "m.onnx", f"./{program}", loaded])
         plain, corrected, difference = (float(line.split()[-1]) for line in printed.splitlines())
         print(printed)
         assert corrected < plain / 10

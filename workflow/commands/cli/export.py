@@ -14,12 +14,13 @@ from workflow.system.commands import spelled
 
 EXAMPLES = """The file contains the weights, the normalisation, a few example samples and a header
 with the run's verdict. billow.load_model(FILE) loads it without the run folder. An ONNX file also
-runs without Billow, and a TorchScript file runs only in PyTorch or libtorch. Size, latency and
-validation error are printed beside the original's.
+runs without Billow, and a .pt2 or TorchScript file runs only in PyTorch or libtorch. Size, latency
+and validation error are printed beside the original's.
 
 examples:
   billow export runs/khi-inversion-20260101-120000 --out khi.safetensors
   billow export runs/a/checkpoints/step-000400 --format onnx --out a-400.onnx
+  billow export runs/a --out a.pt2
   billow export runs/a --format torchscript --out a.pt
   billow export runs/a --quantize int8 --out a-int8.onnx
   billow export runs/a --tensor-train 32 --skip-blocks 2 --out a-small.onnx
@@ -37,7 +38,7 @@ def add_options(command: argparse.ArgumentParser) -> None:
     add("--out", type=Path, required=True, metavar="FILE", help="a new file")
     add(
         "--format",
-        choices=("safetensors", "onnx", "torchscript"),
+        choices=("safetensors", "onnx", "pt2", "torchscript"),
         help="default: the suffix of FILE",
     )
     add(
@@ -95,11 +96,13 @@ def export_and_print(place: Path, out: Path, options: Mapping[str, Any]) -> None
     usage = f"{kind}, for billow.load_model"
     if "torchscript" in about:
         usage = "TorchScript, for torch.jit.load and libtorch"
+    if "pt2" in about:
+        usage = "a program for torch.export.load and AOTInductor"
     print(
         f"{out}: {about['model']['use']}, {about['parameters']:,} parameters, "
         f"after {about['step']} training steps; {usage}"
     )
-    if graph := about.get("onnx") or about.get("torchscript"):
+    if graph := about.get("onnx") or about.get("pt2") or about.get("torchscript"):
         inputs = (
             f"{name} ({', '.join(str(size or 'any') for size in ['batch', *shape])})"
             for name, shape in graph["inputs"].items()

@@ -31,8 +31,8 @@ from workflow.system.progress import Progress
 
 log = logging.getLogger(__name__)
 
-PICKLES = (".pt", ".pth", ".ckpt", ".pkl", ".pt2")  # suffixes of PyTorch's own formats
-FORMATS = ("safetensors", "onnx", "torchscript")
+PICKLES = (".pt", ".pth", ".ckpt", ".pkl")  # suffixes of PyTorch's own formats
+FORMATS = ("safetensors", "onnx", "pt2", "torchscript")
 METHODS = ("predict", "reconstruct", "encode", "draw")
 CHOICES = {"format": FORMATS, "method": METHODS, "quantize": ("int8", "int4")}
 
@@ -94,8 +94,8 @@ class ExportOptions:
             raise ConfigError(f"--format {chosen} contradicts the suffix of --out {out}.")
         if self.method and chosen != "onnx":
             raise ConfigError("--method requires --format onnx. Other exports have all methods.")
-        if chosen == "torchscript" and self.compresses:
-            raise ConfigError("A TorchScript file cannot be compressed. Use --format onnx.")
+        if chosen in ("pt2", "torchscript") and self.compresses:
+            raise ConfigError(f"A {chosen} file cannot be compressed. Use --format onnx.")
         return replace(self, format=chosen)
 
 
@@ -117,7 +117,7 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
             cannot be written.
     """
     options = options.for_file(check_new_path(out))
-    if Path(out).suffix.lower() in PICKLES and options.format != "torchscript":
+    if Path(out).suffix.lower() in PICKLES and options.format not in ("pt2", "torchscript"):
         log.warning(
             "%s will have the format %s, which torch.load cannot read. For a file that "
             "torch.jit.load and libtorch read, add %s.",
@@ -142,7 +142,7 @@ def _export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
         raise ConfigError(f"{failure} Train a better model, or export this one with {flag}.")
     if ragged.collates(model := plugins.build(about["model"], "learners.model")):
         if options.format != FORMATS[0] or options.compresses or options.part:
-            ragged.refuse_collating(model, "Export to ONNX, to TorchScript or with compression")
+            ragged.refuse_collating(model, "Export as a graph or with compression")
         about = safetensors_file.export(
             checkpoint, out, allow_changed_code=options.allow_changed_code
         )

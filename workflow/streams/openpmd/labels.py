@@ -8,8 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-import numpy as np
-
+from workflow.data.arrays.foreign import on_host
 from workflow.data.types import Dimension, Frame, Member
 from workflow.errors import DataError
 
@@ -37,10 +36,10 @@ def decode_secondary(text: object) -> frozenset[str]:
 def check_parameters(parameters: Mapping[str, Any]) -> dict[str, float]:
     """Return the parameters as floats, or raise DataError if one is not a finite number."""
     for name, value in parameters.items():
-        number = np.asarray(value)
+        number = on_host(value)
         if number.ndim or number.dtype.kind not in "biuf" or not math.isfinite(number):
             raise DataError(f"Parameter '{name}' must be a finite number, got {value!r}.")
-    return {str(name): float(value) for name, value in parameters.items()}
+    return {str(name): float(on_host(value)) for name, value in parameters.items()}
 
 
 def check_same_label(frames: Sequence[Frame]) -> None:
