@@ -76,7 +76,8 @@ def assert_reported(errors):
 @pytest.mark.parametrize("room_bytes", [0, 2**25])
 def test_a_long_rollout_is_compared_on_the_whole_grid(monkeypatch, room_bytes):
     monkeypatch.setattr(selection, "ROOM_BYTES", room_bytes)
-    monkeypatch.setattr("workflow.training.validation.rollouts.further_starts", lambda steps: [])
+    for module in ("training.validation.rollouts", "commands.evaluation.evaluate_fields"):
+        monkeypatch.setattr(f"workflow.{module}.further_starts", lambda steps: [])
     billow.run(kit.config(0.01), "limits.max_steps=20", out="run", inline=True)
     verdict = billow.resume("run", "limits.max_steps=null", inline=True).summary["rollout"]
     assert_reported(own_errors())

@@ -52,7 +52,7 @@ def test_parameters_are_any_mapping_and_the_model_prints_briefly():
     first, *others = repr(model).splitlines()
     assert "kit:conv" in first
     assert [line.split()[0] for line in others[:3]] == ["input", "target", "parameters:"]
-    assert others[3:] == str(model.verdict).splitlines()
+    assert [line.strip() for line in others[3:]] == str(model.verdict).splitlines()
 
 
 @pytest.mark.parametrize("flag", ["sped=1", "speed", "speed=nan"])

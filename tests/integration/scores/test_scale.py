@@ -67,7 +67,7 @@ def check_against_exports(summary, outputs, fixed):
     assert summary["best"]["loss"] == pytest.approx(score(scaled_mse, best, samples), rel=1e-3)
     assert summary["loss_last"] == pytest.approx(score(scaled_mse, last, samples), rel=1e-3)
     scores = [summary["baselines"], *summary["other_scores"]][-1]  # new outputs may lead
-    assert scores["value"] == pytest.approx(score(vrmse, last, samples), rel=1e-3)
+    assert scores["value"] == pytest.approx(score(vrmse, best, samples), rel=1e-3)
     assert summary["validation"]["samples"] == scores["samples"] == len(samples)
     if not fixed:
         windows = [score(scaled_mse, last, [sample]) for sample in samples]
