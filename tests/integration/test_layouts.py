@@ -10,6 +10,7 @@ import yaml
 import billow
 from tests.support.sources.array_files import heat, write_bp, write_cf, write_hdf5, write_vtx
 from workflow.commands.cli.app import main
+from workflow.migrations import resume_state
 from workflow.streams.layouts.spec import SourceLayout
 
 pytestmark = pytest.mark.slow
@@ -141,6 +142,7 @@ def test_a_model_from_before_axes_were_reversed_keeps_its_order(tmp_path, capsys
         earlier.setattr(SourceLayout, "to_stored", lambda self: self.model_dump(**options))
         earlier.setattr("workflow.state.checkpoint.FORMAT", 13)
         billow.run(config, *settings, "limits.max_steps=2", out=folder, inline=True)
+    monkeypatch.setitem(resume_state.STEPS, 15, lambda stored: None)  # its state has that form
     saved = yaml.safe_load((folder / "config.yaml").read_text())
     del saved["source"]["layout"]["ascending"]
     (folder / "config.yaml").write_text(yaml.safe_dump(saved))

@@ -26,9 +26,9 @@ U, TIMES = heat(), 0.5 * np.arange(12)
 BOTH = "Inputs and targets"
 
 
-def generate(path, *axes):
+def generate(path, *axes, prescribed=()):
     """Return the config, and the role or the reason that its comments give for each name."""
-    text = suggest_config(take_inventory(path, [*axes] or None))
+    text = suggest_config(take_inventory(path, [*axes] or None, prescribed))
     ledger = {}
     for role, rest in re.findall(rf"^# ({'|'.join(ROLES)}): (.*)", text, re.M):
         names, _, reason = re.sub(r" \([\d, ]*\)", "", rest).partition(": ")
@@ -92,7 +92,8 @@ def test_openpmd_fields_and_their_parameters(tmp_path):
         for i, u in enumerate(U):
             fields = {"u": u, "probe": u[0, :5]} | ({} if i % 4 else {"rare": -u})
             writer.write(i, fields, parameters={"drive": i % 3})
-    ledger = generate(tmp_path / "out.bp5")[1]
+    assert generate(tmp_path / "out.bp5")[1]["drive"].startswith("may be a result")
+    ledger = generate(tmp_path / "out.bp5", prescribed=["drive"])[1]
     assert (ledger["u"], ledger["drive"]) == (BOTH, "Parameters")
     assert (ledger["probe"], ledger["rare"]) == ("not on the grid of u", "in only 3 of 12 outputs")
     assert ledger["nu"].startswith("the same")
@@ -108,7 +109,7 @@ def test_numbers_that_differ_between_simulations_are_parameters(tmp_path, form):
         own = {"T": 300 + i, "n_e": 1e20 * i, "u/Re": 10 * i, "u/max": i, "seed": i, "nx": 28}
         numbers |= {group + name: value for name, value in own.items()}
         write_hdf5(tmp_path / ("all.h5" if group else f"case_{i}.h5"), arrays, numbers)
-    config, ledger = generate(tmp_path)
+    config, ledger = generate(tmp_path, prescribed=["T", "n_e", "Re", "length"])
     expected = {"T": 304, "n_e": 4e20, "Re": 40, "length": 2.5, "params_0": 4, "params_1": -8}
     assert frames_with(config)[-1].parameters == expected
     assert config["transforms"]["chain"][-1]["names"] == sorted(expected)
@@ -133,7 +134,7 @@ def test_vtk_simulations_with_field_data(tmp_path):
             mesh.field_data.update({"Re": [run], "energy": [time + run], "solver": ["mine"]})
         (tmp_path / f"run{run}").mkdir()
         vtk_files.write_pvd(tmp_path / f"run{run}", outputs)
-    ledger = generate(tmp_path / "run*/out.pvd")[1]
+    ledger = generate(tmp_path / "run*/out.pvd", prescribed=["Re"])[1]
     stored = {name.partition("/")[2] for name in ledger if "_data/" in name}
     assert stored == {*pyvista.read(tmp_path / "run0/out_0_0.vtu").array_names}
     assert with_role(ledger, "Parameters") == {"field_data/Re"}
@@ -178,7 +179,7 @@ def test_all_bases_of_cgns_files(tmp_path, order):
             "Global": numbers_base(inflow=1.0 + i, drag=0.1 * i, gamma=1.4, curve=np.ones(3)),
         }
         last = write_cgns(tmp_path / f"design{i}.cgns", **{name: bases[name] for name in order})
-    config, ledger = generate(tmp_path / "design*.cgns", "trajectory")
+    config, ledger = generate(tmp_path / "design*.cgns", "trajectory", prescribed=["inflow"])
     frame = frames_with(config)[-1]
     np.testing.assert_equal(frame.arrays["mesh/mach"], mach)
     assert frame.parameters["inflow"] == 8
