@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.dlpack import DLDeviceType
+from torch.utils.dlpack import DLDeviceType, from_dlpack
 
 from workflow.data.arrays.foreign import on_host
 
@@ -24,8 +24,8 @@ def for_any_library[**P, R](method: Callable[P, R]) -> Callable[P, R]:
         if first is None:
             return method(*args, **kwargs)
         on_cpu = first.__dlpack_device__()[0] == DLDeviceType.kDLCPU
-        device = None if on_cpu else torch.from_dlpack(first).device
-        convert = on_host if on_cpu else torch.from_dlpack
+        device = None if on_cpu else from_dlpack(first).device
+        convert = on_host if on_cpu else from_dlpack
         args, kwargs = _mapped([args, kwargs], convert, _is_foreign)
         with torch.no_grad():
             result = method(*args, **kwargs)
