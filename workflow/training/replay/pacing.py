@@ -73,7 +73,7 @@ class Pacing:
 
     def go_on(self) -> bool:
         """Grant one extra step while no new sample is waiting; return False if none is left."""
-        if self._spare < 1:
+        if self._spare < 1 or self.has_ended:  # a resume may look for a new stream after the end
             return False
         self._spare -= 1
         self._more += 1
