@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from learners.deploy import pt2, torchscript
+from learners.deploy import torchscript
 from learners.deploy.agreement import check, free_grids
 from learners.deploy.measurement import ERROR, LOSS, SIZE, Version, compare
 from learners.deploy.reconstruction import (
@@ -28,6 +28,7 @@ from learners.deploy.safetensors_file import (
     with_few_examples,
     write_file,
 )
+from learners.deploy.torch_file import TorchFile
 from learners.inference.blocks import every_kth, find_blocks, remove_blocks
 from learners.inference.encodings import Encoded, Encoding, with_encoded
 from learners.inference.loading import array_dtype, assemble
@@ -96,7 +97,7 @@ class Exporter:
         self._replayed, self._held_out = (_stack(some, dtypes) for some in (replayed, held_out))
         self._encoding = Encoding(options.quantize or "tensor-train", options.tensor_train or 0)
         self._graphs: list[Graph] = []  # the original, and the one without skipped blocks
-        self._script: torchscript.Script | pt2.Program | None = None
+        self._script: TorchFile | None = None
         self._parts: list[Part] = []
         self._calibration: Sequence[Batch] = ()
         self.initial: dict[str, Encoded] = {}
@@ -149,6 +150,8 @@ class Exporter:
                 "method predict(network, arrays) that returns its outputs by array name."
             )
         if options.format == "pt2":
+            from learners.deploy import pt2  # it loads SymPy, which other exports do not need
+
             self._script = self._capture(pt2.capture, surrogate, methods, samples)
         if options.format == "onnx":
             require_onnx("onnxscript")
@@ -304,7 +307,7 @@ class _File:
         self,
         arrays: Mapping[str, Array],
         about: Mapping[str, Any],
-        graph: Graph | torchscript.Script | pt2.Program | None,
+        graph: Graph | TorchFile | None,
         encoded: Mapping[str, Encoded],
     ) -> None:
         self.arrays, self.about, self.graph = with_encoded(arrays, encoded), dict(about), graph
@@ -314,9 +317,8 @@ class _File:
         if graph is None:
             self.content = serialise(self.arrays, public_header(self.about))
             return
-        if isinstance(graph, torchscript.Script | pt2.Program):
-            key = "pt2" if isinstance(graph, pt2.Program) else "torchscript"
-            self.about[key] = {"inputs": graph.inputs, "outputs": graph.outputs}
+        if isinstance(graph, TorchFile):
+            self.about[graph.KEY] = {"inputs": graph.inputs, "outputs": graph.outputs}
             self.content = graph.serialise(public_header(self.about))
             return
         from learners.deploy import onnx_kernels

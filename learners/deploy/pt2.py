@@ -7,59 +7,37 @@ with tensors, because AOTInductor leaves out the usual checks of shapes.
 from __future__ import annotations
 
 import io
-import json
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.export import ExportedProgram
-from torch.utils._pytree import tree_leaves
 
 from learners.deploy.agreement import TOLERANCE, GridLimits, check, grid_limits
-from learners.deploy.measurement import Runner
 from learners.deploy.torch_export import TracedFunction, quiet, refusal, samples_to_check
-from learners.deploy.torchscript import HEADER
+from learners.deploy.torch_file import TorchFile
 from learners.deploy.traced_outputs import output_names
-from learners.inference.methods import Output
 from learners.inference.physical import Batch
 from learners.inference.surrogate import Surrogate
-from workflow.data.types import Array
 from workflow.errors import ConfigError
 
 KIND = ".pt2"
-FORMAT = "billow pt2 1"
 
 
-@dataclass(frozen=True)
-class Program:
-    """An exported program, the sample shapes of its inputs (None: any size) and its outputs."""
+class Program(TorchFile):
+    """A program of `torch.export.export`."""
 
-    program: ExportedProgram
-    inputs: dict[str, list[int | None]]
-    outputs: dict[str, Output]
+    KEY = "pt2"
+    FORMAT = "billow pt2 1"
 
-    def serialise(self, about: Mapping[str, Any]) -> bytes:
-        """Return the content of a file with this header."""
-        file = io.BytesIO()
-        header = json.dumps({"format": FORMAT, "about": about})
+    def _save(self, file: io.BytesIO, extra_files: dict[str, str]) -> None:
         with quiet():
-            torch.export.save(self.program, file, extra_files={HEADER: header})
-        return file.getvalue()
+            torch.export.save(self.traced, file, extra_files=extra_files)
 
-    def runner(self, content: bytes | None = None) -> Runner:
-        """Load a file made from this program."""
+    def _load(self, file: io.BytesIO) -> Any:
         with quiet():
-            loaded = torch.export.load(io.BytesIO(content or self.serialise({}))).module()
-
-        def run(batch: Mapping[str, Array]) -> dict[Output, Array]:
-            with torch.no_grad():
-                results = loaded(*(torch.tensor(batch[name]) for name in self.inputs))
-            arrays = (result.numpy() for result in tree_leaves(results))
-            return dict(zip(self.outputs.values(), arrays, strict=True))
-
-        return run
+            return torch.export.load(file).module()
 
 
 def capture(
@@ -80,11 +58,11 @@ def capture(
         return Program(program, _shapes_of(program, function.inputs), outputs)
 
     try:
-        traced = trace()
-        run, most = traced.runner(), samples_to_check(traced.program)
-        check(traced, run, surrogate, samples, TOLERANCE, max_samples=most, kind=f"{KIND} program")
-        function.limits = grid_limits(traced, run, surrogate, samples)
-        return trace() if function.limits else traced
+        file = trace()
+        run, most = file.runner(), samples_to_check(file.traced)
+        check(file, run, surrogate, samples, TOLERANCE, max_samples=most, kind=f"{KIND} program")
+        function.limits = grid_limits(file, run, surrogate, samples)
+        return trace() if function.limits else file
     except ConfigError:
         raise
     except Exception as e:  # tracing runs the user's code

@@ -7,10 +7,8 @@ the file raises an error for a size at which it was not found to agree with torc
 from __future__ import annotations
 
 import io
-import json
 import warnings
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -20,18 +18,14 @@ from torch.utils._pytree import tree_leaves
 from torch.utils.weak import WeakIdKeyDictionary
 
 from learners.deploy.agreement import TOLERANCE, GridLimits, check, grid_limits
-from learners.deploy.measurement import Runner
+from learners.deploy.torch_file import TorchFile
 from learners.deploy.traced_outputs import output_names, repeatable_outputs
-from learners.inference.methods import Output
 from learners.inference.physical import Batch, PhysicalModule, as_module
 from learners.inference.surrogate import Surrogate
 from workflow.data.plugins import shorten
-from workflow.data.types import Array
 from workflow.errors import ConfigError, DataError
 
 KIND = "TorchScript"
-FORMAT = "billow torchscript 1"
-HEADER = "billow.json"  # among the file's extra files
 TO_PYTHON = {
     "__array__",
     "__bool__",
@@ -47,34 +41,19 @@ TO_PYTHON |= {"allclose", "equal", "is_nonzero"}
 _jit: Any = torch.jit  # PyTorch 2.16 has removed most of it
 
 
-@dataclass(frozen=True)
-class Script:
-    """A traced module, the sample shapes of its inputs (None: any size) and its outputs."""
+class Script(TorchFile):
+    """A module of `torch.jit.trace`."""
 
-    module: Any
-    inputs: dict[str, list[int | None]]
-    outputs: dict[str, Output]
+    KEY = "torchscript"
+    FORMAT = "billow torchscript 1"
 
-    def serialise(self, about: Mapping[str, Any]) -> bytes:
-        """Return the content of a file with this header."""
-        file = io.BytesIO()
-        header = json.dumps({"format": FORMAT, "about": about})
+    def _save(self, file: io.BytesIO, extra_files: dict[str, str]) -> None:
         with warnings.catch_warnings(action="ignore"):  # torch.jit is deprecated
-            _jit.save(self.module, file, _extra_files={HEADER: header})
-        return file.getvalue()
+            _jit.save(self.traced, file, _extra_files=extra_files)
 
-    def runner(self, content: bytes | None = None) -> Runner:
-        """Load a file made from this module."""
+    def _load(self, file: io.BytesIO) -> Any:
         with warnings.catch_warnings(action="ignore"):
-            loaded = _jit.load(io.BytesIO(content or self.serialise({})))
-
-        def run(batch: Mapping[str, Array]) -> dict[Output, Array]:
-            with torch.no_grad():
-                results = loaded(*(torch.tensor(batch[name]) for name in self.inputs))
-            arrays = (result.numpy() for result in tree_leaves(results))
-            return dict(zip(self.outputs.values(), arrays, strict=True))
-
-        return run
+            return _jit.load(file)
 
 
 def require_torchscript() -> None:

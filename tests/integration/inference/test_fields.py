@@ -222,7 +222,7 @@ def test_bad_input_is_refused(run, source, exported, tmp_path, capsys):
         ((run, source, out, "--on", source), "takes one simulation"),
         ((run, source, out, "--skip-every=1"), "0 or at least 2"),
         ((run, write(tmp_path / "w.bp5", [{"w": wave(0)}]), out), "need u; the source contains w"),
-        ((run, write(tmp_path / "fast.bp5", waves(6), period=2), out), "divides the step"),
+        ((run, write(tmp_path / "fast.bp5", waves(6), period=2), out), "5 iterations in a step"),
     ]:
         assert main(command(*arguments)) == 2
         assert words in capsys.readouterr().err

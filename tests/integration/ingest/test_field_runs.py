@@ -133,7 +133,8 @@ def test_the_model_beats_persistence_on_validation_samples_and_unseen_data(capsy
         assert found["one_step"]["model"] < 0.4 * found["one_step"]["persistence"]
     write("sparse.bp5", range(0, 40, 2))
     assert main(["evaluate", "run", "--on", "sparse.bp5"]) != 0
-    assert "in a step, but these outputs are 2 s" in " ".join(capsys.readouterr().err.split())
+    said = " ".join(capsys.readouterr().err.split())
+    assert "1 s and 1 iterations in a step, but these outputs are 2 s" in said
 
 
 def test_validation_that_leaves_no_training_pair_is_refused():

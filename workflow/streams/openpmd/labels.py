@@ -35,11 +35,13 @@ def decode_secondary(text: object) -> frozenset[str]:
 
 def check_parameters(parameters: Mapping[str, Any]) -> dict[str, float]:
     """Return the parameters as floats, or raise DataError if one is not a finite number."""
+    floats = {}
     for name, value in parameters.items():
         number = on_host(value)
         if number.ndim or number.dtype.kind not in "biuf" or not math.isfinite(number):
             raise DataError(f"Parameter '{name}' must be a finite number, got {value!r}.")
-    return {str(name): float(on_host(value)) for name, value in parameters.items()}
+        floats[str(name)] = float(number)
+    return floats
 
 
 def check_same_label(frames: Sequence[Frame]) -> None:
