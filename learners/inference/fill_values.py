@@ -28,19 +28,23 @@ def as_tensor(values: Any) -> Tensor:
     return torch.from_numpy(array.reshape(-1).reshape(array.shape))  # without negative strides
 
 
-def without_fills(array: Array, fills: Sequence[float], about: Mapping[str, Any]) -> Array:
+def without_fills(
+    array: Array, fills: Sequence[float], about: Mapping[str, Any], *, fields: int = 0
+) -> Array:
     """See `tensor_without_fills`."""
-    return tensor_without_fills(as_tensor(array), fills, about).numpy() if fills else array
+    if not fills:
+        return array
+    return tensor_without_fills(as_tensor(array), fills, about, fields=fields).numpy()
 
 
 def tensor_without_fills(
-    x: Tensor, fills: Sequence[float], about: Mapping[str, Any], *, cut_channels: int = 0
+    x: Tensor, fills: Sequence[float], about: Mapping[str, Any], *, fields: int = 0
 ) -> Tensor:
     """Return fields (batch, channels, *grid) with NaN for the fill values of an exported model.
 
     As in training, a value that `Mask` does not name is data if it lies within the range of its
-    channel. A uniform channel, such as a parameter, has no fill values. The first `cut_channels`
-    are levels or parts of fields, and so may consist of nothing else.
+    channel. A uniform channel, such as a parameter, has no fill values. The first `fields` channels
+    are no parameters, and may lie wholly on land.
     """
     if x.ndim < 3:
         return x
@@ -51,9 +55,9 @@ def tensor_without_fills(
         low = x.masked_fill(others, math.inf).amin(grid, keepdim=True)
         high = x.masked_fill(others, -math.inf).amax(grid, keepdim=True)
         is_fill = low <= high  # the channel has other values
-        if cut_channels:
-            is_cut = torch.arange(x.shape[1], device=x.device) < cut_channels
-            is_fill = is_fill | is_cut.reshape(-1, *(1 for _ in grid))
+        if fields:
+            is_field = torch.arange(x.shape[1], device=x.device) < fields
+            is_fill = is_fill | is_field.reshape(-1, *(1 for _ in grid))
         if not is_named:
             is_fill = is_fill & ((low > fill) | (high < fill))
         x = x.masked_fill(cells & is_fill, math.nan)

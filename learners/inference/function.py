@@ -56,6 +56,8 @@ class PhysicalFunction:
         self._boundaries = Boundaries(trained.about, trained.contract)
         self._masks = trained.masks
         self._fills = trained.contract.fill_values
+        frames, channels = input_frames(trained.about), len(trained.contract.channels([TARGET]))
+        self._state_channels = {INPUT: frames * channels, TARGET: channels} if frames else {}
         self.parameters = ParameterInputs(trained.about)
         self.check = InputCheck(trained, self.needs, self.parameters, self._boundaries)
 
@@ -143,21 +145,16 @@ class PhysicalFunction:
             return output
         return output.masked_fill(latest.isnan(), math.nan)
 
-    @cached_property
-    def _frame_channels(self) -> int:
-        trained = self._trained
-        return input_frames(trained.about) * len(trained.contract.channels([TARGET]))
+    def without_fills(self, name: str, x: Tensor) -> Tensor:
+        """Return one of the model's arrays with NaN for its fill values."""
+        about = self._trained.about
+        fields = self._state_channels.get(name, 0)
+        if name == INPUT and about.get("part"):
+            fields = x.shape[1] - self.parameters.appended_to(name)
+        return tensor_without_fills(x, self._fills, about, fields=fields)
 
     def _without_fills(self, inputs: Tensors) -> Tensors:
-        about = self._trained.about
-        masked = {}
-        for name, x in inputs.items():
-            is_cut = name == INPUT and about.get("part")
-            fields = x.shape[1] - self.parameters.appended_to(name) if is_cut else 0
-            if name == INPUT:  # a level of a state may lie wholly below the sea floor
-                fields = max(fields, self._frame_channels)
-            masked[name] = tensor_without_fills(x, self._fills, about, cut_channels=fields)
-        return masked
+        return {name: self.without_fills(name, x) for name, x in inputs.items()}
 
     def _hidden(self, inputs: Tensors) -> Tensors:
         return {

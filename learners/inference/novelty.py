@@ -92,7 +92,8 @@ class NoveltyCheck:
         trained = self._trained
         if self._is_within_extremes(inputs[:, self._state]):
             return None
-        inputs = without_fills(inputs, trained.contract.fill_values, trained.about)
+        fills = trained.contract.fill_values
+        inputs = without_fills(inputs, fills, trained.about, fields=self._state.stop or 0)
         scaled = self._scale(trained, INPUT, inputs.copy(), is_cloud=False)
         scores = [
             root_mean_square(normal[self._state], masks=True)

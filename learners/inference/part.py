@@ -15,7 +15,8 @@ import numpy as np
 from learners.components.folding import first_half
 from learners.gated_net import GatedNet
 from learners.inference.constrained import constrained, keeps_in_units
-from learners.inference.fill_values import as_tensor, without_fills
+from learners.inference.fill_values import as_tensor
+from learners.inference.function import PhysicalFunction
 from learners.inference.parameters import Named
 from learners.inference.trained import TrainedModel
 from learners.supervised import Supervised
@@ -34,6 +35,9 @@ class CallableModel(TrainedModel, Protocol):
 
     @property
     def halo(self) -> int | None: ...
+
+    @property
+    def function(self) -> PhysicalFunction: ...
 
     def __call__(self, *inputs: Any, parameters: Named = None, time_s: Any = None) -> Any: ...
 
@@ -197,7 +201,7 @@ class Part:
         kept = constrained(
             self._whole,
             as_tensor(output).nan_to_num() if model.masks else as_tensor(output),
-            as_tensor(without_fills(own, model.contract.fill_values, model.about)),
+            model.function.without_fills(INPUT, as_tensor(own)),
             masks=model.masks,
             with_numpy=True,
             weights=as_tensor(sizes[None, None]),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from contextlib import nullcontext, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -15,7 +15,7 @@ import torch
 
 from learners.components.distances import Sliced
 from learners.inference.blocks import Blocks, every_kth, find_blocks, skipping
-from learners.inference.fill_values import without_fills
+from learners.inference.fill_values import as_tensor
 from learners.inference.function import UnitlessOutput
 from learners.inference.loading import load_checked
 from learners.inference.methods import declared_methods
@@ -231,7 +231,7 @@ class Predictor:
 
         @cache
         def seen(name: str) -> Any:
-            return self._normalised(name, np.asarray(arrays[name])[None], self.contract.fill_values)
+            return self._normalised(name, np.asarray(arrays[name])[None], has_fills=True)
 
         def novelty(name: str) -> float:
             known = self._rms_from_moments(name, arrays[name])
@@ -316,9 +316,10 @@ class Predictor:
         names = [name for name in arrays if name in self._needs or is_context(name)]
         return {name: np.asarray(arrays[name])[None] for name in names}
 
-    def _normalised(self, name: str, batch: Array, fills: Sequence[float] = ()) -> Any:
+    def _normalised(self, name: str, batch: Array, *, has_fills: bool = False) -> Any:
         def of(cells: Array) -> Array:
-            cells = without_fills(cells, fills, self.about)
+            if has_fills and self.contract.fill_values:
+                cells = self._surrogate.function.without_fills(name, as_tensor(cells)).numpy()
             return standardised(self._surrogate, name, cells, is_cloud=name == self._cloud)
 
         if not (scratch.on_disk(batch) and scales_cells_alike(self._surrogate, name, batch.shape)):

@@ -71,7 +71,7 @@ def roll_out(
     times_s = _times(time_s, contract.step, window, shape) if inputs.takes_time else None
     if memory:
         _check_state(state, history, len(memory.means))
-        state = tensor_without_fills(state, contract.fill_values, about)
+        state = tensor_without_fills(state, contract.fill_values, about, fields=state.shape[1])
     graph = _mesh_arrays(about, mesh, len(state), grid)
     rollout: Any = Rollout(state, history, memory)
     is_forced = bool(fields or values or inputs.takes_time)

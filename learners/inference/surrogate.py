@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 
 from learners.components.field_memory import RecurrentMemory, channel_count
 from learners.context import context_tensors
-from learners.inference.fill_values import as_tensor, without_fills
+from learners.inference.fill_values import as_tensor
 from learners.inference.foreign_arrays import for_any_library
 from learners.inference.function import PhysicalFunction
 from learners.inference.named_call import NamedCall
@@ -441,8 +441,8 @@ class Surrogate:
         """Return the prediction of an array with NaN where its latest input frame is invalid."""
         if name != TARGET or INPUT not in arrays:
             return output
-        inputs = without_fills(arrays[INPUT], self.contract.fill_values, self.about)
-        return self.function.masked(as_tensor(output), as_tensor(inputs)).numpy()
+        inputs = self.function.without_fills(INPUT, as_tensor(arrays[INPUT]))
+        return self.function.masked(as_tensor(output), inputs).numpy()
 
     def predict_normalised(self, arrays: Mapping[str, Array]) -> dict[str, Tensor]:
         """Like `predict`, but return the network's own outputs, such as a mean and a variance."""

@@ -71,6 +71,17 @@ def test_a_model_masks_a_level_that_holds_only_the_fill_value(tmp_path):
     np.testing.assert_array_equal(model(values[:2]), model(masked[:2]))
 
 
+def test_so_does_the_memory_of_a_rollout(tmp_path):
+    values = sea()
+    values[:, 2] = values[..., :16] = -9999
+    memory = "transforms.chain.0.history=4", "learners.model.memory=2"
+    run = train(tmp_path, "sea", values, *memory, "learners.model.network.history=3")
+    state = values[:4].reshape(1, -1, 64)
+    masked = np.where(state == -9999, np.nan, state)
+    model = billow.load_model(run.folder)
+    np.testing.assert_array_equal(model.rollout(state, 2), model.rollout(masked, 2))
+
+
 def test_boxes_that_all_lose_their_valid_cells_are_a_fault(tmp_path):
     values = sea()
     values[44:] = np.nan
