@@ -179,6 +179,8 @@ def test_a_replacement_is_kept_off_a_bad_gpu(wave_config, tmp_path):
         try:
             (excluded,) = wait_for("learner/excluded")
             joined = wait_for("learner/join", 4)
+            # A kill while the next group forms would leave another learner stuck in NCCL's start.
+            wait_for("reduce/update", len(events(folder, "reduce/update")) + 20)
             honest = next(e for e in joined if e["learner"] != excluded["learner"])
             os.kill(honest["pid"], signal.SIGKILL)  # which leaves its GPU and the bad one free
             wait_for("learner/join", len(joined) + 1)
