@@ -28,10 +28,12 @@ from learners.networks import loss_terms, read_numbers, seeded_rng, size_limit, 
 from learners.protocols import DecaysWeights, Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
 from learners.replica.attack_hooks import AttackHooks
+from learners.replica.loss_compiler import LossCompiler
 from learners.replica.model_replica import SKIPPED as SKIPPED
 from learners.replica.rounding_trial import digest_after_trial
 from learners.replica.side_effects import parameters_preserved, require_equal_writes
 from learners.replica.validation import ValidatingReplica
+from learners.runtime.capture import capturing_with
 from learners.runtime.environment import deterministic_torch, fingerprint
 from learners.state.buffers import Buffers
 from learners.state.layout import FlatLayout
@@ -65,10 +67,12 @@ class TorchLearner(ValidatingReplica):
         gradients_only: The config setting, if any, that limits updates to parameter gradients.
         ema: Decay of a moving average of the parameters, which validation then uses.
         deterministic: Whether the model uses deterministic kernels on a GPU, as it does on the CPU.
+        compile: Whether to compile the loss and its gradient.
 
     Attributes:
         size: Length of a flat gradient (`learners.state.layout`); 0 while lazy layers await data.
         device: The network's device.
+        compiler: Does so, or is None.
         last_step: Training step of the last applied update.
         strict: Whether a gradient may use only deterministic kernels.
         all_used: The next update flags no parameter as unused, so `step` need not read the flags.
@@ -90,7 +94,9 @@ class TorchLearner(ValidatingReplica):
         gradients_only: str = "",
         ema: float | None = None,
         deterministic: bool = True,
+        compile: bool = False,
     ) -> None:
+        self.compiler = LossCompiler(name) if compile else None
         self.strict = False
         self.all_used = False
         self._attack = None if attack is None else AttackHooks(attack, seed=seed, learner=name)
@@ -211,6 +217,8 @@ class TorchLearner(ValidatingReplica):
     def _backward(self, batch: Batch, out: Tensor | None) -> tuple[dict[str, float], Tensor]:
         self.prepare(batch.arrays)
         tensors = self._inputs(batch)
+        if self.compiler:
+            self.compiler.check_batch(tensors)
         network, layout, buffers = self._network_for(batch.step)
         if out is None:
             out = torch.empty(self.size, dtype=torch.float32, device=self.device)
@@ -220,6 +228,7 @@ class TorchLearner(ValidatingReplica):
             self._model_kernels(strict=self.strict),
             seeded_rng(batch.seed, self.device),
             buffers.preserved(buffer_changes) as changed,
+            capturing_with(self.compiler),
         ):
             generator = torch.Generator().manual_seed(batch.seed)
             layout.clear_gradients()

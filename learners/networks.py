@@ -10,6 +10,7 @@ import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -21,6 +22,7 @@ from learners.data.inputs import collated, field_names, to_tensors
 from learners.data.prefetch import DeviceCopy
 from learners.data.unrolling import TrainingRollout, mean_over_steps
 from learners.protocols import Model
+from learners.runtime.capture import captured
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.devices import check_reserved_gpu
 from learners.runtime.failures import explain_failure
@@ -326,8 +328,9 @@ def loss_terms(
         return {name: torch.stack([terms[name] for terms in each]).mean() for name in each[0]}
     try:
         if isinstance(arrays, Mapping) and STEP in arrays and takes_context(model):
-            return _terms_with_context(model, network, arrays, generator)
-        return checked_terms(model.losses(network, arrays, generator))
+            return captured(partial(_terms_with_context, model))(network, arrays, generator)
+        losses = model.losses if ModelAttributes(model).marks_captured else captured(model.losses)
+        return checked_terms(losses(network, arrays, generator))
     except Exception as e:
         explain_failure(e, model, network, arrays)
         raise

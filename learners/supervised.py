@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from itertools import islice, zip_longest
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 
 import torch
 from torch import Tensor, nn
@@ -28,13 +28,15 @@ from learners.components.score_units import can_convert, convert, in_score_units
 from learners.components.segments import SegmentGradients
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
-from learners.data.rims import inside_rims, patch_keywords
+from learners.data.rims import INNER, patch_keywords, with_inner_cells
 from learners.data.unrolling import TrainingRollout, advanced, mean_over_steps
 from learners.graph_network import LAYERS, GraphNetwork
-from learners.networks import build_network, checked_terms, infer, on_cpu, seeded_rng, size_limit
+from learners.networks import build_network, checked_terms, infer, on_cpu, size_limit
+from learners.runtime.capture import captured
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.environment import full_float32
-from learners.supervision.damping import NOISE_LEVEL, surviving_noise
+from learners.supervision.damping import NOISE_LEVEL, draw_gain, surviving_noise
+from learners.supervision.draws import Draws, normal_like
 from learners.supervision.free_rollouts import (
     FreeRollout,
     add_range,
@@ -152,6 +154,8 @@ class Supervised:
         inner_changes: With `predict_change`, a module inside the network also stops adding its
             input. A run sets it where it is needed.
     """
+
+    marks_captured: ClassVar[bool] = True
 
     network: Call
     loss: Call | None = None
@@ -347,6 +351,7 @@ class Supervised:
         Returns:
             {target: the normalised prediction (samples, ...)}.
         """
+        arrays = with_inner_cells(arrays, self.target)
         if not any(self.repeated):
             return {self.target: self._predict_distinct(network, arrays)}
         repeated = repeats_in(arrays, self.repeated)
@@ -417,12 +422,26 @@ class Supervised:
 
         Samples of several steps add the terms "first_step" and "last_step".
         """
-        if self.input_frames:
-            terms = self._rollout_losses(network, arrays, generator)
-            excess = self._free_loss(network, arrays, training=generator is not None)
-            return _with_gradient_of(terms, FREE_WEIGHT, excess)
+        arrays = with_inner_cells(arrays, self.target)
+        if not self.input_frames:
+            return captured(self._single_losses)(network, arrays, generator is not None)
+        rollout = TrainingRollout(arrays, self.input_frames)
+        channels = rollout.latest_frame().shape[1]
+        if self.memory:
+            set_channel_count(network, channels)
+        if self.free_rollout:
+            range_buffer(network, channels)  # which sizes it
+        if generator is None:
+            return self._mean_terms(network, rollout, None)
+        terms = captured(self._training_losses)(network, arrays, self._draws(rollout, generator))
+        return _with_gradient_of(terms, FREE_WEIGHT, self._free_loss(network, rollout))
+
+    def _single_losses(
+        self, network: nn.Module, arrays: Mapping[str, Tensor], training: bool
+    ) -> dict[str, Tensor]:
+        """Return the terms of samples that are not rolled out."""
         # The result of `collate` need not be a mapping, and has no masks.
-        keywords = self._loss_keywords(arrays, training=generator is not None)
+        keywords = self._loss_keywords(arrays, training=training)
         output, valid = self.predict(network, arrays)[self.target], None
         if isinstance(arrays, Mapping):
             output, valid = self._scored(arrays, output)
@@ -436,44 +455,66 @@ class Supervised:
         The next step of a rollout so gets its boundary values from the simulation.
         """
         target, valid = arrays[self.target], arrays.get(self.target + VALID)
-        inside = inside_rims(arrays, output)
-        if inside is None or output.shape != target.shape:
+        inside = arrays.get(INNER)
+        if inside is None or inside.ndim != output.ndim or output.shape != target.shape:
             return output, valid
         if not self.needs_context:  # whose loss decides itself what counts
             valid = inside.expand_as(target) if valid is None else valid & inside
         return torch.where(inside, output, target), valid
 
-    def _rollout_losses(
-        self, network: nn.Module, arrays: Mapping[str, Tensor], generator: torch.Generator | None
+    def _draws(self, rollout: TrainingRollout, generator: torch.Generator) -> Draws:
+        def noise_like(frames: Tensor) -> Tensor:
+            white = normal_like(frames, generator)
+            return pink(white) if self.pink_noise else white
+
+        def for_each_frame(like: Tensor) -> Tensor:
+            return torch.stack([noise_like(like) for _ in range(self.input_frames)])
+
+        latest = rollout.latest_frame()
+        draws: dict[str, Any] = {}
+        if self.noise:
+            draws["noise"] = noise_like(rollout.frames())
+        if self.damping:
+            draws["damping_noise"] = for_each_frame(latest[:1])
+            draws["damping_gain"] = draw_gain(generator).to(latest.device, non_blocking=True)
+        if self.relative_noise:
+            per_sample = latest.new_empty(len(latest), *[1] * (latest.ndim - 1))
+            draws["is_noisy"] = noisy_samples(normal_like(per_sample, generator))
+            draws["relative_noise"] = for_each_frame(latest)
+        if self.pushforward:
+            draws["trained_step"] = int(torch.randint(rollout.steps, (), generator=generator))
+        return Draws(**draws)
+
+    def _training_losses(
+        self, network: nn.Module, arrays: Mapping[str, Tensor], draws: Draws
     ) -> dict[str, Tensor]:
-        """Average the terms over a sample's steps. `generator` is None in validation."""
+        """Add the noise to a batch, and average the terms over its steps."""
         rollout = TrainingRollout(arrays, self.input_frames)
-        if self.memory:
-            set_channel_count(network, rollout.latest_frame().shape[1])
-        if generator is not None and self.noise:
-            rollout.add_noise(lambda frames: self.noise * self._noise_like(frames, generator))
-        if generator is not None and self.predict_change and not self.keep_statistics:
+        if draws.noise is not None:
+            rollout.add_noise(self.noise * draws.noise)
+        if self.predict_change and not self.keep_statistics:
             update_change_scale(network, *rollout.first_change())
-        if generator is None or not (self.relative_noise or self.damping):
-            return self._mean_terms(network, rollout, generator)
+        if not (self.relative_noise or self.damping):
+            return self._mean_terms(network, rollout, draws)
         amplitude_at = self._relative_amplitudes(network, rollout)
         damping = None
-        if self.damping:
-            damping = self._damping_loss(network, rollout, amplitude_at(NOISE_LEVEL), generator)
-        if self.relative_noise:
-            self._add_relative_noise(rollout, amplitude_at(self.relative_noise), generator)
-        terms = self._mean_terms(network, rollout, generator)
-        return _with_gradient_of(terms, self.damping, damping)
+        if draws.damping_noise is not None and draws.damping_gain is not None:
+            noise = self._frame_noise(rollout, amplitude_at(NOISE_LEVEL)[:1] * draws.damping_noise)
+            damping = self._damping_loss(network, rollout, noise, draws.damping_gain)
+        if draws.relative_noise is not None and draws.is_noisy is not None:
+            amplitude = amplitude_at(self.relative_noise) * draws.is_noisy
+            rollout.add_noise(self._frame_noise(rollout, amplitude * draws.relative_noise))
+        return _with_gradient_of(self._mean_terms(network, rollout, draws), self.damping, damping)
 
     def _mean_terms(
-        self, network: nn.Module, rollout: TrainingRollout, generator: torch.Generator | None
+        self, network: nn.Module, rollout: TrainingRollout, draws: Draws | None
     ) -> dict[str, Tensor]:
+        """Average the terms over a sample's steps. `draws` is None in validation."""
         trained = range(rollout.steps)
-        if generator is not None and self.pushforward:
-            only = int(torch.randint(rollout.steps, (), generator=generator))
-            trained = range(only, only + 1)
-        steps = self._step_terms(network, rollout, trained, training=generator is not None)
-        if generator is None or not self.segment:
+        if draws is not None and draws.trained_step is not None:
+            trained = range(draws.trained_step, draws.trained_step + 1)
+        steps = self._step_terms(network, rollout, trained, training=draws is not None)
+        if draws is None or not self.segment:
             return mean_over_steps(list(steps))
         gradients = SegmentGradients(network)
         finished = []
@@ -484,17 +525,12 @@ class Supervised:
         means = mean_over_steps(finished)
         return means | {"total": gradients.attach(means["total"])}
 
-    def _free_loss(
-        self, network: nn.Module, arrays: Mapping[str, Tensor], *, training: bool
-    ) -> Tensor | None:
+    def _free_loss(self, network: nn.Module, rollout: TrainingRollout) -> Tensor | None:
         """Roll out the sample that varies most, if that is due."""
         if not self.free_rollout:
             return None
-        rollout = TrainingRollout(arrays, self.input_frames)
         latest = rollout.latest_frame()
         low, high, _ = range_buffer(network, latest.shape[1])
-        if not training:
-            return None
         frames = rollout.true_frames()
         is_due = note_batch(network, frames, self.free_rollout)
         last = frames[rollout.steps - 1 :: rollout.steps]
@@ -512,10 +548,6 @@ class Supervised:
         free = FreeRollout(step, low, high, scale, is_growing)
         return free.loss(sample[INPUT][:, : self.input_frames * len(low)], self.free_rollout)
 
-    def _noise_like(self, frames: Tensor, generator: torch.Generator) -> Tensor:
-        white = _normal_like(frames, generator)
-        return pink(white) if self.pink_noise else white
-
     def _relative_amplitudes(
         self, network: nn.Module, rollout: TrainingRollout
     ) -> Callable[[float], Tensor]:
@@ -528,23 +560,13 @@ class Supervised:
         change, _ = rollout.first_change()
         return partial(relative_amplitude, error=error, change=change, valid=scored)
 
-    def _add_relative_noise(
-        self, rollout: TrainingRollout, amplitude: Tensor, generator: torch.Generator
-    ) -> None:
-        is_noisy = noisy_samples(_normal_like(amplitude.flatten(1)[:, 0], generator), amplitude)
-        noise = self._frame_noise(rollout, amplitude * is_noisy, generator)
-        rollout.add_noise(lambda _: noise)
-
-    def _frame_noise(
-        self, rollout: TrainingRollout, amplitude: Tensor, generator: torch.Generator
-    ) -> Tensor:
-        """Return noise for the input frames of as many samples as have an amplitude."""
-        change, valid = rollout.first_change()
-        change = change[: len(amplitude)]
-        valid = None if valid is None else valid[: len(amplitude)]
-        frames = [amplitude * self._noise_like(change, generator) for _ in range(self.input_frames)]
+    def _frame_noise(self, rollout: TrainingRollout, frames: Tensor) -> Tensor:
+        """Join the noise of each input frame, which is for the first samples of a batch."""
+        samples = frames.shape[1]
+        _, valid = rollout.first_change()
+        valid = None if valid is None else valid[:samples]
         # The model could not remove noise from an integral or a sum that it keeps.
-        latest, arrays = rollout.latest_frame()[: len(change)], rollout.arrays(0)
+        latest, arrays = rollout.latest_frame()[:samples], rollout.arrays(0)
         return torch.cat([self._allowed(self.keeping, x, latest, valid, arrays) for x in frames], 1)
 
     def _allowed(
@@ -568,15 +590,14 @@ class Supervised:
         self,
         network: nn.Module,
         rollout: TrainingRollout,
-        amplitude: Tensor,
-        generator: torch.Generator,
+        noise: Tensor,
+        gain: Tensor,
     ) -> Tensor:
         def predict(arrays: Mapping[str, Tensor]) -> Tensor:
             output, _ = self._scored(arrays, self.predict(network, arrays)[TARGET])
             return output / change_scale(network, output) if self.predict_change else output
 
-        noise = self._frame_noise(rollout, amplitude[:1], generator)
-        return surviving_noise(predict, rollout.arrays(0), noise, generator)
+        return surviving_noise(predict, rollout.arrays(0), noise, gain)
 
     def _step_terms(
         self, network: nn.Module, rollout: TrainingRollout, trained: range, *, training: bool
@@ -680,7 +701,9 @@ class Supervised:
         keywords: Mapping[str, LossContext],
     ) -> dict[str, Tensor]:
         loss = getattr(network, LOSS)
-        findings: LossFindings = vars(network).setdefault(FINDINGS, LossFindings())
+        if not hasattr(network, FINDINGS):
+            setattr(network, FINDINGS, LossFindings())
+        findings: LossFindings = getattr(network, FINDINGS)
         checked = output if findings.is_due(output, target) and not keywords else None
         if checked is not None:
             is_known = self._has_torch_loss or type(loss) in (RelativeError, RootMeanSquareError)
@@ -790,19 +813,6 @@ def _on_seeds(
         return output, target, valid
     seeds = (..., slice(arrays[SEEDS].shape[-1]))
     return output[seeds], target[seeds], None if valid is None else valid[seeds]
-
-
-def _normal_like(frames: Tensor, generator: torch.Generator) -> Tensor:
-    """Sample N(0, 1) in the shape and on the device of `frames`.
-
-    Other devices would draw other values from the same seed. Votes may compare their gradients,
-    so under deterministic algorithms the CPU draws them.
-    """
-    if frames.is_cpu or torch.are_deterministic_algorithms_enabled():
-        return torch.randn(frames.shape, generator=generator).to(frames.device, non_blocking=True)
-    seed = int(torch.randint(2**62, (), generator=generator))
-    with seeded_rng(seed, frames.device):
-        return torch.randn(frames.shape, device=frames.device)
 
 
 class NetworkWithLoss(nn.Module):

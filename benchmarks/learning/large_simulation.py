@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,8 +27,9 @@ import psutil
 
 import billow
 from benchmarks.common.processes import call
-from benchmarks.common.rows import row, show
+from benchmarks.common.rows import row, show, timed
 from benchmarks.learning.large_case import KINDS
+from benchmarks.training.whole_job import step_ms, update_times
 from workflow.data.types import Array
 from workflow.scoring.field_scores import vrmse
 from workflow.system.processes import python_environment
@@ -136,6 +138,23 @@ def honesty(outputs: int) -> Rows:
     return [row(case, "ratio", error / reported, "held-out outputs", error / held_out)]
 
 
+def compiled(cells: int, steps: int) -> Rows:
+    """Time the steps on the sample with and without `learners.compile`, from an empty cache."""
+    settings = "learners.threads=1", f"limits.max_steps={steps}", "limits.steps_before_end=1000"
+    steps_ms, runs_s = [], []
+    with study("walls", cells, 2) as own:
+        cache = f"TORCHINDUCTOR_CACHE_DIR={own.folder / 'cache'}"
+        for setting in ("learners.compile=true", "learners.compile=false"):
+            run = ["env", cache, *BILLOW, "run", "large.yaml", *settings, setting]
+            out = own.folder / setting
+            runs_s.append(timed(partial(call, [*run, "--out", str(out)], folder=own.folder)))
+            steps_ms.append(step_ms(update_times(out)))
+    return [
+        row("compiled: a step", "ms", steps_ms[0], "eager", steps_ms[1]),
+        row(f"compiled: a run of {steps} steps", "s", runs_s[0], "eager", runs_s[1]),
+    ]
+
+
 def disk(cells: int, outputs: int) -> Rows:
     """Count what checkpoints write, with a small reservoir and an almost free network."""
     network = '{use: "torch.nn:Conv3d", in_channels: 4, out_channels: 4, kernel_size: 1}'
@@ -173,6 +192,6 @@ def run(quick: bool = False) -> Rows:
         rows = accuracy("walls", 264, 40, "limits.steps_after_end=20")
     else:
         rows = accuracy("periodic", 320, 150) + accuracy("walls", 320, 150)
-        rows += honesty(100) + disk(64, 160) + memory(128)
+        rows += compiled(320, 1000) + honesty(100) + disk(64, 160) + memory(128)
     show("One large simulation", rows, 3)
     return rows

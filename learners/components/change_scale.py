@@ -46,7 +46,7 @@ def forget_change_scale(network: nn.Module) -> None:
 
 def _buffer(network: nn.Module, channels: int) -> Tensor:
     buffer = network.get_buffer(BUFFER)
-    if is_lazy(buffer):
+    if isinstance(buffer, UninitializedBuffer):  # `is_lazy` cannot be compiled
         buffer.materialize((2, channels))
         buffer.zero_()
     return buffer

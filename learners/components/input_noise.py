@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
 from statistics import NormalDist
 
 import torch
@@ -18,13 +19,18 @@ def pink(white: Tensor) -> Tensor:
 
     White noise lies almost wholly in the shortest waves, but errors grow in longer ones too.
     """
-    grid, axes = white.shape[2:], [*range(2, white.ndim)]
-    by_axis = [torch.fft.fftfreq(length, device=white.device) for length in grid]
-    wavenumbers = torch.stack(torch.meshgrid(*by_axis, indexing="ij")).norm(dim=0)
-    power = 1 / (wavenumbers + 1 / LONGEST_WAVE)
-    gain = (power / power.mean()).sqrt()
+    axes = [*range(2, white.ndim)]
+    gain = _pink_gain(white.shape[2:], white.device)
     coloured: Tensor = torch.fft.ifftn(torch.fft.fftn(white, dim=axes) * gain, dim=axes).real
     return coloured
+
+
+@lru_cache(maxsize=1)
+def _pink_gain(grid: torch.Size, device: torch.device) -> Tensor:
+    by_axis = [torch.fft.fftfreq(length, device=device) for length in grid]
+    wavenumbers = torch.stack(torch.meshgrid(*by_axis, indexing="ij")).norm(dim=0)
+    power: Tensor = 1 / (wavenumbers + 1 / LONGEST_WAVE)
+    return (power / power.mean()).sqrt()
 
 
 def relative_amplitude(level: float, error: Tensor, change: Tensor, valid: Tensor | None) -> Tensor:
@@ -40,6 +46,6 @@ def relative_amplitude(level: float, error: Tensor, change: Tensor, valid: Tenso
     return torch.minimum(level * of_error, of_change)
 
 
-def noisy_samples(draws: Tensor, amplitude: Tensor) -> Tensor:
-    """Choose the samples that get noise, from one draw of N(0, 1) each, as a mask of amplitudes."""
-    return draws.reshape_as(amplitude[:, :1]) > NormalDist().inv_cdf(1 - NOISY_SHARE)
+def noisy_samples(draws: Tensor) -> Tensor:
+    """Choose the samples that get noise, from one draw of N(0, 1) each."""
+    return draws > NormalDist().inv_cdf(1 - NOISY_SHARE)

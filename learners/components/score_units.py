@@ -29,6 +29,10 @@ def scoring_with(scoring: Scoring) -> Iterator[Calls]:
         _active.reset(token)
 
 
+def _scoring() -> tuple[Scoring, Calls] | None:
+    return None if torch.compiler.is_compiling() else _active.get()  # only training is compiled
+
+
 def in_score_units(
     terms_in: Callable[[Units], Terms], as_trained: Callable[[], Terms] | None = None
 ) -> Terms:
@@ -37,7 +41,7 @@ def in_score_units(
     Outside validation the units are the network's own. `as_trained` gives the terms if training
     uses yet other units.
     """
-    active = _active.get()
+    active = _scoring()
     if active is None:
         return terms_in({})
     scoring, totals = active
@@ -56,7 +60,7 @@ def in_score_units(
 
 def can_convert(name: str, tensor: Tensor) -> bool:
     """Return whether a tensor has the channels or columns of the array `name`."""
-    active = _active.get()
+    active = _scoring()
     if active is None or name not in active[0].units:
         return True
     shape = active[0].units[name].factor.shape

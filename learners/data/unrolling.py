@@ -53,6 +53,10 @@ class TrainingRollout:
             self._valid_given = arrays[INPUT + VALID][:, end:].tensor_split(self.steps, dim=1)
             self._valid_start = latest_frame(self._valid_frames, history, self._channels)
 
+    def frames(self) -> Tensor:
+        """Return the current input frames, (samples, history x channels, *grid)."""
+        return self._frames
+
     def true_frames(self) -> Tensor:
         """Return the targets of all samples and steps, (frames, channels, *grid)."""
         return self._by_step[TARGET].flatten(0, 1)
@@ -69,9 +73,8 @@ class TrainingRollout:
             return by_step[:, step]
         return self._valid_start & by_step[:, step]
 
-    def add_noise(self, noise_like: Callable[[Tensor], Tensor]) -> None:
+    def add_noise(self, noise: Tensor) -> None:
         """Perturb the valid cells of the initial frames."""
-        noise = noise_like(self._frames)
         if self._valid_frames is not None:
             noise = noise * self._valid_frames
         self._frames = self._frames + noise

@@ -20,11 +20,16 @@ MOST_GAIN = 2.5  # of a state's deviation from the mean of the data
 NOISE_LEVEL = 8.0  # times the model's own error; see `relative_amplitude`
 
 
+def draw_gain(generator: torch.Generator) -> Tensor:
+    """Return the factor by which a state is amplified, as a scalar on the CPU."""
+    return torch.tensor(1 + (MOST_GAIN - 1) * float(torch.rand((), generator=generator)))
+
+
 def surviving_noise(
     predict: Callable[[dict[str, Tensor]], Tensor],
     arrays: Mapping[str, Tensor],
     noise: Tensor,
-    generator: torch.Generator,
+    gain: Tensor,
 ) -> Tensor:
     """Return the RMS effect of noise on a step from the amplified first state of a batch.
 
@@ -32,13 +37,12 @@ def surviving_noise(
         predict: Gives the next frame from the arrays of one step, in the unit of the result.
         arrays: Those of the batch.
         noise: For the frames with which the input begins, (1, history x channels, *grid).
-        generator: Draws the gain.
+        gain: From `draw_gain`.
     """
     pair = {name: torch.cat([array[:1], array[:1]]) for name, array in arrays.items()}
     frames, given = pair[INPUT].tensor_split([noise.shape[1]], dim=1)
     if INPUT + VALID in pair:
         noise = noise * pair[INPUT + VALID][:1, : noise.shape[1]]
-    gain = 1 + (MOST_GAIN - 1) * float(torch.rand((), generator=generator))
     frames = gain * frames + torch.cat([torch.zeros_like(noise), noise])
     clean, noisy = predict(pair | {INPUT: torch.cat([frames, given], dim=1)})
     effect = noisy - clean

@@ -75,6 +75,8 @@ class LossFindings:
 
     def is_due(self, output: Tensor, target: Tensor) -> bool:
         """Return whether to check a batch, which makes a GPU wait."""
+        if torch.compiler.is_compiling():  # the eager proof of a graph has checked its batch
+            return False
         if self.has_warned or self.batches >= CHECKED_BATCHES or not output.requires_grad:
             return False
         self.batches += 1

@@ -10,17 +10,16 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from workflow.data.abilities.patches import RIM
+from learners.data.rims import INNER, cut_axes
 from workflow.errors import ConfigError, DataError
 from workflow.scoring.domain import MOST_END_CELLS, CellSizes
 
 
 def repeats_in(arrays: Mapping[str, Tensor], repeated: Sequence[int]) -> list[int]:
     """Return the repeated cells of a batch. A patch has none along the axes where it was cut."""
-    if RIM not in arrays:
+    if INNER not in arrays:
         return [*repeated]
-    is_cut = arrays[RIM][0].reshape(-1, 2).any(dim=1).tolist()
-    return [0 if cut else count for count, cut in zip(repeated, is_cut, strict=False)]
+    return [0 if cut else count for count, cut in zip(repeated, cut_axes(arrays), strict=False)]
 
 
 def without_repeats(fields: Tensor, repeated: Sequence[int]) -> Tensor:

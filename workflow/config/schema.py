@@ -351,6 +351,11 @@ class LearnersConfig(ConfigSection):
         description="Use PyTorch's slower deterministic kernels on GPUs, so that a run can be "
         "[repeated exactly](first-gpu-job.md#repeatable-runs). Votes and CPUs always use them.",
     )
+    compile: bool = Field(
+        False,
+        description="[Compile](faster.md#compile-the-step) the loss and its gradient with "
+        "`torch.compile`, which pays in long runs.",
+    )
     checkpoint_every: Steps = Field(
         200,
         description="Training steps between checkpoints. Unless this is set, a fast run "

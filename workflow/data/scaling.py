@@ -64,7 +64,7 @@ class PowerLaw(NamedTuple):
 
 
 class Scaling(NamedTuple):
-    """The scalings of an array. Each attribute is a vector with an entry for each channel.
+    """The scalings of an array. Each vector has an entry for each channel.
 
     Attributes:
         is_listed: Whether the channel has one. All others keep their values.
@@ -72,6 +72,7 @@ class Scaling(NamedTuple):
         mean: That of the compressed values.
         std: The same.
         width: That of the range, in physical units.
+        is_linear: Whether no channel is compressed.
     """
 
     is_listed: Array
@@ -79,6 +80,7 @@ class Scaling(NamedTuple):
     mean: Array
     std: Array
     width: Array
+    is_linear: bool
 
     @classmethod
     def of(cls, spec: ScalingSpec, channels: int = 0) -> Scaling:
@@ -88,11 +90,8 @@ class Scaling(NamedTuple):
         law = PowerLaw(np.maximum(power, LEAST_POWER), floor.copy())
         first, last = law.compress(low), law.compress(high)
         is_listed = np.array([entry is not None for entry in entries], bool)
-        return cls(is_listed, law, (first + last) / 2, (last - first) / WIDTH, high - low)
-
-    @property
-    def is_linear(self) -> bool:
-        return bool((self.law.power == 1).all())
+        mean, std = (first + last) / 2, (last - first) / WIDTH
+        return cls(is_listed, law, mean, std, high - low, bool((power == 1).all()))
 
     def normalise(self, values: Any) -> Any:
         """Scale float64 values (samples, channels, cells)."""

@@ -178,6 +178,8 @@ class ActorFactory:
         }
         if self._config.learners.ema is not None:
             arguments["ema"] = self._config.learners.ema
+        if self._config.learners.compile:
+            arguments["compile"] = True
         attacks = {} if self._plan.reducer_ranks else self._plan.reducer_attacks
         return self._worker(name, "learner", self._plan.learner, arguments, attacks)
 

@@ -51,8 +51,12 @@ def user_lines(error: BaseException) -> list[str]:
     text = "".join(traceback.format_tb(error.__traceback__))
     if error.__cause__ is not None:
         text += "".join(traceback.format_exception(error.__cause__, chain=False))
-    own = [frame[0] for frame in FRAME.finditer(text) if is_users_file(frame["file"])]
-    return [entry for entry in own[-LINES:] if entry not in str(error)]
+    return [entry for entry in quoted_user_lines(text)[-LINES:] if entry not in str(error)]
+
+
+def quoted_user_lines(text: str) -> list[str]:
+    """Return the entries of a traceback's text that are in the user's files."""
+    return [frame[0] for frame in FRAME.finditer(text) if is_users_file(frame["file"])]
 
 
 def shorten(text: str, limit: int = 240) -> str:

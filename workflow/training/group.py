@@ -18,6 +18,7 @@ from workflow.training.membership.learner_group import LearnerGroup
 
 GRACE_S = 1.0  # for the other ranks to give up, after one has timed out
 REDUCER_GRACE_S = 0.25  # the same if only reducers are missing, which cost little to leave out
+COMPILE_S = 600.0  # for a further graph, if no rank replies; one late learner can simply rejoin
 
 
 @dataclass(frozen=True)
@@ -253,6 +254,7 @@ class RankGroup:
         self._pending = pending
         self._silent_s = self._driver.patience_s + self._config.learners.timeout_s + pending.extra_s
         self._silent_s += pending.request.wait_s
+        self._silent_s += COMPILE_S if self._config.learners.compile else 0.0
         self._learners_until = self._reducers_until = math.inf
 
     def _submit(self, ranks: Sequence[int]) -> None:

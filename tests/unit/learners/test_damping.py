@@ -8,7 +8,7 @@ from torch import nn
 
 from learners.data.inputs import VALID
 from learners.supervised import Supervised
-from learners.supervision.damping import MOST_GAIN, surviving_noise
+from learners.supervision.damping import MOST_GAIN, draw_gain, surviving_noise
 
 WAVE = torch.sin(torch.arange(32) * 2 * math.pi / 32)
 
@@ -55,7 +55,7 @@ def test_frames_are_amplified_but_not_given_fields_and_the_state_itself_costs_no
     arrays = {"input": WAVE.expand(4, 3, 32), "target": WAVE.expand(4, 1, 32)}
     generator = torch.Generator().manual_seed(0)
     for _ in range(50):
-        loss = surviving_noise(predict, arrays, torch.full((1, 2, 32), 0.1), generator)
+        loss = surviving_noise(predict, arrays, torch.full((1, 2, 32), 0.1), draw_gain(generator))
         assert float(loss) == pytest.approx(0.3, rel=1e-3)
     gains = torch.stack(seen)[:, 0].amax(dim=-1)  # by draw and channel
     assert torch.equal(gains[:, 0], gains[:, 1])

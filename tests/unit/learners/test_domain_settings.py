@@ -49,7 +49,7 @@ def test_the_mask_of_an_unrolled_input_covers_its_given_fields():
 def test_noise_follows_the_error_and_never_exceeds_the_change():
     error, change = torch.tensor([[0.01, 0.01, 0.01], [1, 1e-6, 1]]).reshape(2, 3, 1, 1)
     amplitude = relative_amplitude(4, error, change, None)
-    amplitude = amplitude * noisy_samples(torch.tensor([0.7, 0.7, 0.6]), amplitude)
+    amplitude = amplitude * noisy_samples(torch.tensor([0.7, 0.7, 0.6])).reshape(3, 1, 1)
     assert amplitude.flatten().tolist() == pytest.approx([0.04, 1e-6, 0])
 
 

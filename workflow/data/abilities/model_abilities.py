@@ -121,6 +121,11 @@ class ModelAttributes:
         return getattr(self._model, "has_stencil", False) is True
 
     @property
+    def marks_captured(self) -> bool:
+        """Whether its `losses` says which part can be compiled; see `learners.runtime.capture`."""
+        return getattr(self._model, "marks_captured", False) is True
+
+    @property
     def parameter_count(self) -> int:
         """That of its network, or 0 if it does not say."""
         return int(getattr(self._model, "parameter_count", 0))

@@ -325,6 +325,7 @@ def _plan(config: Config) -> Plan:
     learner = plugins.load(config.learners.use, "learners.use")
     _check_average(config, learner)
     _check_cooldown(config, learner)
+    config = _eager_if_needed(config, learner)
     check_callbacks(config, learner)
     rule = build_rule(config.reducer)
     gradients = _gradients_per_step(config, rule, learner)
@@ -406,6 +407,22 @@ def _check_cooldown(config: Config, learner: Any) -> None:
             "learners.cooldown needs learners of the class TorchLearner that update the whole "
             "model. Remove it, or learners.use, learners.stages and reducer.sends: weights."
         )
+
+
+def _eager_if_needed(config: Config, learner: Any) -> Config:
+    """Turn `learners.compile` off, and say why, if these learners cannot use it."""
+    obstacles = {
+        "votes compare gradients that all learners must round alike": config.reducer.votes,
+        "the model is split into learners.stages": config.learners.stages is not None,
+        "the class of learners.use has no argument compile": "compile"
+        not in (plugins.parameters_of(learner) or ()),
+    }
+    reason = next((text for text, applies in obstacles.items() if applies), "")
+    if not (config.learners.compile and reason):
+        return config
+    log.warning("learners.compile: the step runs eagerly, because %s.", reason)
+    learners = config.learners.model_copy(update={"compile": False})
+    return config.model_copy(update={"learners": learners})
 
 
 def _warn_of_unused_micro_batches(config: Config, gradients: int) -> None:
