@@ -72,7 +72,7 @@ class TorchLearner(ValidatingReplica):
     Attributes:
         size: Length of a flat gradient (`learners.state.layout`); 0 while lazy layers await data.
         device: The network's device.
-        compiler: Does so, or is None.
+        compiler: Runs the loss if `compile` is set, and is otherwise None.
         last_step: Training step of the last applied update.
         strict: Whether a gradient may use only deterministic kernels.
         all_used: The next update flags no parameter as unused, so `step` need not read the flags.

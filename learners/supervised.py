@@ -60,7 +60,6 @@ from learners.supervision.stored_cells import (
 from learners.supervision.tiles import in_tiles
 from workflow.data.abilities.context_arrays import EDGE_LENGTH, SEEDS
 from workflow.data.abilities.network_traits import NetworkFacts, NetworkTraits, declared_by
-from workflow.data.abilities.patches import RIM
 from workflow.data.constraints import check_settings
 from workflow.data.plugins import Call
 from workflow.data.windows.rollout import latest_frame
@@ -375,7 +374,7 @@ class Supervised:
         valid = arrays.get(INPUT + VALID)
         if valid is not None:
             valid = latest_frame(valid, self.input_frames, channels=change.shape[1])
-        if RIM in arrays:  # a patch exchanges with the rest
+        if INNER in arrays:  # a patch exchanges with the rest
             return latest + self.keeping.in_cells.allowed(change, latest, None)
         weights = cell_weights(change, self.cell_sizes, valid)
         return latest + self.keeping.allowed(change, latest, weights)
@@ -563,10 +562,9 @@ class Supervised:
     def _frame_noise(self, rollout: TrainingRollout, frames: Tensor) -> Tensor:
         """Join the noise of each input frame, which is for the first samples of a batch."""
         samples = frames.shape[1]
-        _, valid = rollout.first_change()
-        valid = None if valid is None else valid[:samples]
-        # The model could not remove noise from an integral or a sum that it keeps.
         latest, arrays = rollout.latest_frame()[:samples], rollout.arrays(0)
+        valid = arrays[TARGET + VALID][:samples] if TARGET + VALID in arrays else None
+        # The model could not remove noise from an integral or a sum that it keeps.
         return torch.cat([self._allowed(self.keeping, x, latest, valid, arrays) for x in frames], 1)
 
     def _allowed(
@@ -578,7 +576,7 @@ class Supervised:
         arrays: Mapping[str, Tensor],
     ) -> Tensor:
         """Return `Keeping.allowed` of stored cells, some of which may be repeated."""
-        if not (self.repeated or self.cell_sizes) or RIM in arrays:
+        if not (self.repeated or self.cell_sizes) or INNER in arrays:
             return keeping.allowed(change, latest, valid)
         repeated = self.repeated or (0,) * (change.ndim - 2)
         change, latest = without_repeats(change, repeated), without_repeats(latest, repeated)
@@ -643,7 +641,7 @@ class Supervised:
 
     def _corrected(self, arrays: Mapping[str, Tensor], output: Tensor, latest: Tensor) -> Tensor:
         """Let the output of `_only_bounded` keep everything, before it becomes an input."""
-        keeping = self.keeping.in_cells if RIM in arrays else self.keeping
+        keeping = self.keeping.in_cells if INNER in arrays else self.keeping
         valid = arrays.get(TARGET + VALID)
         return latest + self._allowed(keeping, output - latest, latest, valid, arrays)
 

@@ -140,7 +140,7 @@ def honesty(outputs: int) -> Rows:
 
 def compiled(cells: int, steps: int) -> Rows:
     """Time the steps on the sample with and without `learners.compile`, from an empty cache."""
-    settings = "learners.threads=1", f"limits.max_steps={steps}", "limits.steps_before_end=1000"
+    settings = "learners.threads=1", f"limits.max_steps={steps}", f"limits.steps_before_end={steps}"
     steps_ms, runs_s = [], []
     with study("walls", cells, 2) as own:
         cache = f"TORCHINDUCTOR_CACHE_DIR={own.folder / 'cache'}"
