@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from itertools import compress
@@ -24,16 +24,17 @@ import torch
 from torch import Tensor
 
 from learners.data.prefetch import PrefetchedBatch
-from learners.networks import loss_terms, read_numbers, seeded_rng, size_limit, update_seed
+from learners.networks import loss_terms, seeded_rng, size_limit, update_seed
 from learners.protocols import DecaysWeights, Model, Optimizer
 from learners.reducers.optimizer_shard import merge_shards
 from learners.replica.attack_hooks import AttackHooks
-from learners.replica.loss_compiler import LossCompiler
+from learners.replica.losses import Losses, as_vector
 from learners.replica.model_replica import SKIPPED as SKIPPED
 from learners.replica.rounding_trial import digest_after_trial
 from learners.replica.side_effects import parameters_preserved, require_equal_writes
+from learners.replica.step_compiler import StepCompiler
 from learners.replica.validation import ValidatingReplica
-from learners.runtime.capture import capturing_with
+from learners.runtime.capture import taking_step
 from learners.runtime.environment import deterministic_torch, fingerprint
 from learners.state.buffers import Buffers
 from learners.state.layout import FlatLayout
@@ -67,18 +68,23 @@ class TorchLearner(ValidatingReplica):
         gradients_only: The config setting, if any, that limits updates to parameter gradients.
         ema: Decay of a moving average of the parameters, which validation then uses.
         deterministic: Whether the model uses deterministic kernels on a GPU, as it does on the CPU.
-        compile: Whether to compile the loss and its gradient.
+        compile: Whether to compile the step.
+        alone: Whether the run has no other learner. Only then is the update compiled too, because
+            all learners must round it alike.
 
     Attributes:
         size: Length of a flat gradient (`learners.state.layout`); 0 while lazy layers await data.
         device: The network's device.
-        compiler: Runs the loss if `compile` is set, and is otherwise None.
+        compiler: Runs the model if `compile` is set, and is otherwise None.
+        update_compiler: The same for the optimizer.
         last_step: Training step of the last applied update.
         strict: Whether a gradient may use only deterministic kernels.
         all_used: The next update flags no parameter as unused, so `step` need not read the flags.
+        reads_losses: Whether `backward` waits for a GPU. Otherwise it returns `Losses`.
         rate_factor: On the learning rate of the next updates; see `learners.cooldown`.
     """
 
+    reads_losses = True
     rate_factor = 1.0
 
     def __init__(
@@ -95,8 +101,10 @@ class TorchLearner(ValidatingReplica):
         ema: float | None = None,
         deterministic: bool = True,
         compile: bool = False,
+        alone: bool = False,
     ) -> None:
-        self.compiler = LossCompiler(name) if compile else None
+        self.compiler = StepCompiler(name, "step") if compile else None
+        self.update_compiler = StepCompiler(name, "update") if compile and alone else None
         self.strict = False
         self.all_used = False
         self._attack = None if attack is None else AttackHooks(attack, seed=seed, learner=name)
@@ -171,7 +179,9 @@ class TorchLearner(ValidatingReplica):
     # ------------------------------------------------------------ one training step
 
     @activity.computing()
-    def backward(self, batch: Batch, out: Tensor | None = None) -> tuple[dict[str, float], Tensor]:
+    def backward(
+        self, batch: Batch, out: Tensor | None = None
+    ) -> tuple[Mapping[str, float], Tensor]:
         """Compute the flat gradient of a micro-batch, leaving the learner's state unchanged.
 
         Args:
@@ -201,7 +211,12 @@ class TorchLearner(ValidatingReplica):
         layout = self._layout
         flat = flat.to(self.device)
         seed = update_seed(self._seed, step)
-        with deterministic_torch(self._threads), seeded_rng(seed, self.device):
+        is_compiled = self.compiler is not None and not self.compiler.refusal
+        with (
+            deterministic_torch(self._threads),
+            seeded_rng(seed, self.device),
+            taking_step(step, self.update_compiler if is_compiled else None),
+        ):
             gradients = self._optimizer_plugin.clip(flat[: layout.gradient_size])
             layout.set_gradients(flat, gradients, all_used=self.all_used)
             self.all_used = False
@@ -214,7 +229,7 @@ class TorchLearner(ValidatingReplica):
                 self._average.update(self._updates)
         self.last_step = step
 
-    def _backward(self, batch: Batch, out: Tensor | None) -> tuple[dict[str, float], Tensor]:
+    def _backward(self, batch: Batch, out: Tensor | None) -> tuple[Mapping[str, float], Tensor]:
         self.prepare(batch.arrays)
         tensors = self._inputs(batch)
         if self.compiler:
@@ -228,7 +243,7 @@ class TorchLearner(ValidatingReplica):
             self._model_kernels(strict=self.strict),
             seeded_rng(batch.seed, self.device),
             buffers.preserved(buffer_changes) as changed,
-            capturing_with(self.compiler),
+            taking_step(batch.step, self.compiler),
         ):
             generator = torch.Generator().manual_seed(batch.seed)
             layout.clear_gradients()
@@ -239,11 +254,13 @@ class TorchLearner(ValidatingReplica):
 
         # Without a tail, no buffer may change. Read those flags with the losses, in one transfer.
         flags = {} if self._has_tail else changed
-        numbers = read_numbers([*terms.values(), *flags.values()])
-        losses = dict(zip(terms, numbers[: len(terms)], strict=True))
-        changed_buffers = list(compress(flags, numbers[len(terms) :]))
-        self._check_side_effects(changed_buffers, unused)
-        return losses, out
+        vector = as_vector([*terms.values(), *flags.values()], self.device)
+        if not (flags or self.reads_losses):
+            self._check_side_effects((), unused)
+            return Losses([*terms], vector), out
+        numbers = vector.tolist()
+        self._check_side_effects([*compress(flags, numbers[len(terms) :])], unused)
+        return dict(zip(terms, numbers, strict=False)), out
 
     def _inputs(self, batch: Batch) -> Any:
         """Return a micro-batch as tensors, using any copies that are already on the GPU."""
@@ -278,6 +295,15 @@ class TorchLearner(ValidatingReplica):
         if unused and self._gradients_only and self._decays_weights():
             name = list(self._parameters)[unused[0]]
             raise refusal(self._gradients_only, f"weight decay with the unused parameter '{name}'")
+
+    def savepoint(self) -> Callable[[], None] | None:
+        """Copy the state on its device, and return what restores it.
+
+        Return None if that would take much memory, or if the state may not be all that changes.
+        """
+        if self._attack or not 0 < self.size < LARGE or not self._optimizer.is_known:
+            return None
+        return self._savepoint()
 
     def trying(self, batch: Batch) -> AbstractContextManager[None]:
         """Return the context for a gradient that belongs to no training step."""
@@ -344,7 +370,7 @@ class TorchLearner(ValidatingReplica):
             "step": batch.step,
             "part": batch.part,
             "rows": len(batch.sample_keys),
-            "loss": terms,
+            "loss": dict(terms),
             "norm": float(np.sqrt(np.square(values, dtype=np.float64).sum())),
             "finite": bool(np.isfinite(values).all()),
             "digest": gradient.digest,

@@ -7,7 +7,7 @@ import dataclasses
 import os
 import random
 import zlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -281,13 +281,6 @@ def infer[T](compute: Callable[[], T]) -> T:
             raise
     with torch.enable_grad():
         return compute()
-
-
-def read_numbers(tensors: Sequence[Tensor]) -> list[float]:
-    """Return the value of each one-element tensor, waiting only once for a GPU."""
-    remote = [t.detach().reshape(()).double() for t in tensors if not t.is_cpu]
-    values = iter(torch.stack(remote).tolist() if remote else ())
-    return [t.item() if t.is_cpu else next(values) for t in tensors]
 
 
 class Graphs(list[dict[str, Tensor]]):

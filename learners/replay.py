@@ -35,7 +35,7 @@ from learners.replay_policies import Uniform
 from workflow.data.abilities.context_arrays import context_of, is_context, with_parameters
 from workflow.data.abilities.patches import PLACE, is_part, place_array
 from workflow.data.abilities.ragged import SHAPES, is_ragged, split
-from workflow.data.abilities.transform_abilities import Sampler, supports
+from workflow.data.abilities.transform_abilities import DefersCuts, Sampler, supports
 from workflow.data.arrays import stored
 from workflow.data.arrays.stored import LOST
 from workflow.data.protocols import BatchLoss, Normaliser
@@ -72,6 +72,7 @@ class Shard:
         ragged: Whether samples may differ in size and type; see `workflow.data.abilities.ragged`.
         sampler: Builds the batches from parts of the samples, such as subgraphs.
         defers: Whether the caller takes recipes of copied samples too, instead of finished batches.
+        for_gpu: Whether the learner cuts the patches, from frames that it keeps on its GPU.
         grows: Whether the recent buffer grows beyond `now`, to hold its share of a batch and, up
             to 1 GiB, the newest iteration.
         meshes: Whether the samples lie on meshes of any size, even if `arrays` lacks the edges.
@@ -97,6 +98,7 @@ class Shard:
         ragged: bool = False,
         sampler: Sampler | None = None,
         defers: bool = False,
+        for_gpu: bool = False,
         grows: bool = False,
         meshes: bool = False,
     ) -> None:
@@ -127,6 +129,7 @@ class Shard:
         self._sampler = sampler
         self._takes_parts = getattr(sampler, "cuts_domain", False)
         self._defers = defers
+        self._for_gpu = for_gpu
         self._keep = keep
         self._draw = draw
         self._evict = evict
@@ -401,8 +404,13 @@ class Shard:
         slots, from_now = self._choose_slots(rng)
         self._about["drawn"] += np.bincount(slots, minlength=len(self._about))
         arrays = self._store.stacked(slots) if self._store and len(slots) else {}
-        if arrays and self._sampler is not None:
-            arrays = self._sampler(arrays, moments, rng)
+        raw = RawSamples(arrays, self._normaliser, moments) if arrays else None
+        size_bytes = sum(array.nbytes for array in arrays.values())
+        if raw and self._for_gpu and self._by_reference() and supports(self._sampler, DefersCuts):
+            raw = self._sampler.raw_samples(arrays, moments, rng)
+        elif raw and self._sampler is not None:
+            arrays, raw = self._sampler(arrays, moments, rng), None
+            size_bytes = sum(array.nbytes for array in arrays.values())
         keys = tuple(key for s in slots if (key := self._keys[s]) is not None)
         latent = np.random.SeedSequence([self._seed, self._part, step], spawn_key=(LATENT,))
         batch = Batch(
@@ -418,10 +426,9 @@ class Shard:
             "part": self._part,
             "rows": list(keys),
             "from_now": from_now,
-            "bytes": sum(array.nbytes for array in arrays.values()),
+            "bytes": size_bytes,
         }
-        if arrays and self._sampler is None:
-            raw = RawSamples(arrays, self._normaliser, moments)
+        if raw:
             recipe = BatchRecipe(replace(batch, arrays={}, digest=""), raw)
             if self._by_reference() and not self._digests:
                 return manifest | {"by_reference": True}, recipe
@@ -431,13 +438,6 @@ class Shard:
         if self._digests:
             manifest["digest"] = batch.digest
         return manifest, batch
-
-    def batches(
-        self, first: int, moments: Mapping[str, Array], losses: Sequence[Sequence[BatchLoss]]
-    ) -> tuple[Any, ...]:
-        """Call `batch` for one step per entry of `losses`; return (manifests, *batches)."""
-        drawn = [self.batch(step, moments, known) for step, known in enumerate(losses, first)]
-        return [manifest for manifest, _ in drawn], *(batch for _, batch in drawn)
 
     def _choose_slots(self, rng: np.random.Generator) -> tuple[Array, int]:
         """Return a batch's slots and the number of leading ones from the recent buffer."""

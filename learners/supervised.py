@@ -40,6 +40,8 @@ from learners.supervision.draws import Draws, normal_like
 from learners.supervision.free_rollouts import (
     FreeRollout,
     add_range,
+    is_due,
+    is_outgrown,
     note_batch,
     note_growth,
     range_buffer,
@@ -432,8 +434,10 @@ class Supervised:
             range_buffer(network, channels)  # which sizes it
         if generator is None:
             return self._mean_terms(network, rollout, None)
+        # The rollout comes first, as no CUDA graph can be replayed before another's backward pass.
+        free_loss = self._free_loss(network, rollout)
         terms = captured(self._training_losses)(network, arrays, self._draws(rollout, generator))
-        return _with_gradient_of(terms, FREE_WEIGHT, self._free_loss(network, rollout))
+        return _with_gradient_of(terms, FREE_WEIGHT, free_loss)
 
     def _single_losses(
         self, network: nn.Module, arrays: Mapping[str, Tensor], training: bool
@@ -489,10 +493,16 @@ class Supervised:
     ) -> dict[str, Tensor]:
         """Add the noise to a batch, and average the terms over its steps."""
         rollout = TrainingRollout(arrays, self.input_frames)
+        clean = rollout.latest_frame()
         if draws.noise is not None:
             rollout.add_noise(self.noise * draws.noise)
         if self.predict_change and not self.keep_statistics:
             update_change_scale(network, *rollout.first_change())
+        if self.free_rollout:
+            frames = rollout.true_frames()
+            note_batch(network, frames)
+            last = frames[rollout.steps - 1 :: rollout.steps]
+            note_growth(network, clean, last, self.free_rollout / rollout.steps)
         if not (self.relative_noise or self.damping):
             return self._mean_terms(network, rollout, draws)
         amplitude_at = self._relative_amplitudes(network, rollout)
@@ -526,26 +536,25 @@ class Supervised:
 
     def _free_loss(self, network: nn.Module, rollout: TrainingRollout) -> Tensor | None:
         """Roll out the sample that varies most, if that is due."""
-        if not self.free_rollout:
+        if not (self.free_rollout and is_due(self.free_rollout)):
             return None
         latest = rollout.latest_frame()
-        low, high, _ = range_buffer(network, latest.shape[1])
-        frames = rollout.true_frames()
-        is_due = note_batch(network, frames, self.free_rollout)
-        last = frames[rollout.steps - 1 :: rollout.steps]
-        is_growing = note_growth(network, latest, last, self.free_rollout / rollout.steps)
-        if not is_due:
-            return None
+        channels = latest.shape[1]
+        low, high, _ = range_buffer(network, channels).clone()
         chosen = int(latest.flatten(2).var(dim=2, correction=0).sum(dim=1).argmax())
-        sample = {name: array[chosen, None] for name, array in rollout.arrays(0).items()}
+        sample = {name: array[chosen, None].clone() for name, array in rollout.arrays(0).items()}
+        scale = change_scale(network, latest) if self.predict_change else 1.0
+        step = partial(self._free_step, sample)
+        free = FreeRollout(network, step, low, high, scale, is_outgrown(network, channels))
+        return free.loss(sample[INPUT][:, : self.input_frames * channels], self.free_rollout)
 
+    def _free_step(
+        self, sample: Mapping[str, Tensor], network: nn.Module, frames: Tensor
+    ) -> Tensor:
         def predict(own: Mapping[str, Tensor]) -> Tensor:
             return self._scored(own, self.predict(network, own)[TARGET])[0]
 
-        scale = change_scale(network, latest) if self.predict_change else 1.0
-        step = partial(advanced, arrays=sample, predict=predict)
-        free = FreeRollout(step, low, high, scale, is_growing)
-        return free.loss(sample[INPUT][:, : self.input_frames * len(low)], self.free_rollout)
+        return advanced(frames, sample, predict)
 
     def _relative_amplitudes(
         self, network: nn.Module, rollout: TrainingRollout

@@ -81,12 +81,17 @@ class Augmenter:
             ConfigError: A transform drops a sample, or gives samples of different shapes.
             PayloadLost: A frame was lost with its machine.
         """
+        samples = self.raw_samples(raw, moments, rng)
+        return replace(samples, arrays=stored.fetched(samples.arrays)).gather()
+
+    def raw_samples(self, raw: Arrays, moments: Arrays, rng: np.random.Generator) -> RawSamples:
+        """Make the batch's random choices. Patches of stored frames are yet to be cut."""
         data = without_context(raw)
         context = stored.fetched(context_of(raw))
         places = context.pop(PLACE, None)
         first, *others = self._stages
         if type(first) is Rows and not others and not stored.any_stored(data):  # many small ones
-            return RawSamples(first.drawn(data, rng) | context, self._normaliser, moments).gather()
+            return RawSamples(first.drawn(data, rng) | context, self._normaliser, moments)
         wholes = ragged.split(data)
         each: Iterable[Array | None] = [None] * len(wholes) if places is None else places
         samples = [self._drawn(one, at, rng) for one, at in zip(wholes, each, strict=True)]
@@ -94,8 +99,7 @@ class Augmenter:
             shapes = sorted({sample[name].shape for sample in samples})
             if len(shapes) > 1:
                 raise ConfigError(f"replay.augment must give '{name}' one shape, got {shapes}.")
-        arrays = ragged.combine([*map(stored.fetched, samples)])
-        return RawSamples(arrays | context, self._normaliser, moments).gather()
+        return RawSamples(ragged.combine(samples) | context, self._normaliser, moments)
 
     def cut(self, sample: Sample) -> Sample:
         """Give a validation sample the size of a training sample, in the same way in every run."""

@@ -12,7 +12,7 @@ import numpy as np
 
 from transforms.normalise import ROUNDING, Float64, Moments, RunningNormaliser
 from workflow.data.arrays.stored import BLOCK, channel_moments, count_non_finite
-from workflow.data.scaling import WIDTH, PowerLaw, Scaling
+from workflow.data.scaling import WIDTH, PowerLaw, Scaling, standardised
 from workflow.data.types import Array, Sample
 from workflow.data.windows.steps import INPUT, TARGET, single_step
 from workflow.errors import ConfigError, DataError
@@ -375,9 +375,8 @@ class ChannelNormaliser(RunningNormaliser):
 def _standardised(values: Array, mean: Float64, std: Float64, *law: Float64) -> Array:
     if law:
         values = PowerLaw(*law).compress(values.astype(np.float64))
-    centred = values - mean
-    centred *= 1 / std
-    return centred
+    result: Array = standardised(values, mean, std)
+    return result
 
 
 def _restored(values: Array, mean: Float64, std: Float64, *law: Float64) -> Array:

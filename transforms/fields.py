@@ -23,6 +23,7 @@ from workflow.data.abilities import transform_abilities as abilities
 from workflow.data.abilities.patches import is_part
 from workflow.data.abilities.transform_abilities import DeclaresDraws, supports
 from workflow.data.arrays import locality, scratch, stored
+from workflow.data.arrays.cuts import cells_of, deferred_cells
 from workflow.data.contract import ArrayMeaning, Channel, DataContract
 from workflow.data.contract.description import TIME
 from workflow.data.plugins import MAX_REPEATS, MAX_SIZE, at_most, suggest_name
@@ -606,7 +607,7 @@ class Patch(_FieldStage):
         """Keep some cells along each axis of the coarsest grid."""
         fields = meshes.on_grid(frame) | meshes.beside_grid(frame)
         where = partial(locality.index_of, cells, grid)
-        return _with(frame, {name: cells_of(a, where(a.shape)[1:]) for name, a in fields.items()})
+        return _with(frame, {n: deferred_cells(a, where(a.shape)[1:]) for n, a in fields.items()})
 
     def _corner(self, grid: Array, size: Array, rng: np.random.Generator) -> Array:
         return np.asarray(rng.integers(grid - size + 1))
@@ -720,17 +721,6 @@ def _stack(frame: Frame, records: Sequence[str]) -> Array:
 
 def _with(frame: Frame, arrays: Mapping[str, Array]) -> Frame:
     return replace(frame, arrays={**frame.arrays, **arrays})
-
-
-def cells_of(array: Array | stored.StoredArray, where: Sequence[Any]) -> Array:
-    """Index the last axes of an array. Of a stored one, only these cells are copied."""
-    if isinstance(array, stored.StoredArray):  # cut its pieces, which hold whole channels
-        grid = array.shape[-len(where) :]
-        values = stored.fetch(array.pieces)
-        parts = [cells_of(values[piece.id].reshape(-1, *grid), where) for piece in array.pieces]
-        cut = np.concatenate(parts, dtype=array.dtype)
-        return cut.reshape(*array.shape[: -len(where)], *cut.shape[1:])
-    return array[..., *where]
 
 
 def _map_fields(frame: Frame, change: Callable[[Array], Array]) -> Frame:

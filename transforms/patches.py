@@ -12,10 +12,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from transforms.fields import Patch, cells_of
+from transforms.fields import Patch
 from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.data.abilities.patches import RIM, cut_sides
 from workflow.data.arrays import stored
+from workflow.data.arrays.cuts import cells_of
 from workflow.data.tiles import SLAB_CELLS
 from workflow.data.types import Array, Frame
 from workflow.data.windows.rollout import latest_frame

@@ -5,7 +5,8 @@ every channel and offset of a convolution. Each of the two sides has a running c
 gradient. Adam runs in their eigenbases, in which the entries of the gradient are less correlated.
 
 Matrices of one shape are stacked, so that the number of kernels depends on the number of shapes.
-Each parameter's state is a slice of these stacks.
+Each parameter's state is a slice of these stacks. All that changes with the step number is computed
+on the host, and reaches the arithmetic in a tensor, so that this can be captured.
 """
 
 from __future__ import annotations
@@ -13,15 +14,17 @@ from __future__ import annotations
 import inspect
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor
 
 from learners.components.complex_values import as_real
+from learners.runtime.capture import captured, keep_in_place
 from learners.runtime.environment import gpu_products, owns_switches
 from workflow.errors import ConfigError
 
@@ -37,7 +40,47 @@ LATE_REFRESH_EVERY = 200
 BATCH_VALUES = 2**24  # in one stack of several matrices, which limits the temporary memory
 
 State = dict[str, Any]
-Stacks = Mapping[str, Tensor]  # the entries of several states
+Stacks = dict[str, Tensor]  # the entries of several states
+
+
+class _Batch(NamedTuple):
+    """Parameters of one kind. The stacks have them along their first axis."""
+
+    group: dict[str, Any]
+    parameters: list[Tensor]
+    states: list[State]
+    stacks: Stacks
+    weights: list[Tensor]  # the real values of the parameters
+
+
+class _Operands(NamedTuple):
+    """What the arithmetic of one batch needs, apart from its `_Rates`."""
+
+    weights: list[Tensor]
+    gradients: list[Any]
+    stacks: Stacks
+    betas: tuple[float, float]
+    decays: bool
+
+
+class _Rates(NamedTuple):
+    """The numbers of one step of a batch."""
+
+    eps: float
+    shrink: float  # by weight decay
+    lr: float
+
+
+class _Plan(NamedTuple):
+    """An optimizer's batches, and what they were made from."""
+
+    key: list[int]  # the IDs of `objects`, and the addresses of the parameters
+    objects: list[Any]  # which are kept, so that no others get their IDs
+    batches: list[_Batch]
+
+
+# No attribute holds them, because those of an optimizer count as its state.
+_PLANS: WeakKeyDictionary[Soap, _Plan] = WeakKeyDictionary()
 
 
 class Soap(torch.optim.Optimizer):
@@ -86,15 +129,17 @@ class Soap(torch.optim.Optimizer):
         """Update all parameters that have a gradient."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
-        sides = cache(self.sides_with_basis)
-        for group in self.param_groups:
-            used = [p for p in group["params"] if p.grad is not None and p.numel()]
-            for parameter in used:
-                if not self.state[parameter]:
-                    self.state[parameter].update(_new_state(parameter, sides().get(parameter, ())))
-            with gpu_products(tf32=True) if owns_switches() else nullcontext():
-                for batch in self._batches(used):
-                    _update(batch, [self.state[parameter] for parameter in batch], group)
+        batches = self._batches()
+        if not batches:
+            return loss
+        rates = torch.tensor([*map(_next_rates, batches)], dtype=torch.float64)
+        rates = rates.to(batches[0].weights[0].device, non_blocking=True)
+        operands = [*map(_operands, batches)]
+        with gpu_products(tf32=True) if owns_switches() else nullcontext():
+            captured(_update_all)(operands, rates)
+            for batch in batches:
+                if is_refreshed(batch.states[0]["step"]):
+                    _refresh_bases(batch.stacks)
         return loss
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -108,17 +153,43 @@ class Soap(torch.optim.Optimizer):
                     value = value.to(parameter.device, _state_type(parameter))
                 self.state[parameter][key] = value
 
-    def _batches(self, parameters: Iterable[Tensor]) -> Iterator[list[Tensor]]:
-        """Group the parameters that can share their kernels."""
+    def _batches(self) -> list[_Batch]:
+        """Return the parameters that have a gradient. They are grouped anew only after a change."""
+        plan = _PLANS.get(self)
+        if plan is None or plan.key != self._plan([]).key:
+            batches = [batch for group in self.param_groups for batch in self._grouped(group)]
+            plan = _PLANS[self] = self._plan(batches)
+        return plan.batches
+
+    def _plan(self, batches: list[_Batch]) -> _Plan:
+        parameters = [p for group in self.param_groups for p in group["params"]]
+        used = [p for p in parameters if p.grad is not None]
+        states = [*self.state.values()]
+        entries = [value for state in states for key, value in state.items() if key != "step"]
+        objects = [*self.param_groups, *used, *states, *entries]
+        return _Plan([*map(id, objects), *map(Tensor.data_ptr, parameters)], objects, batches)
+
+    def _grouped(self, group: dict[str, Any]) -> Iterator[_Batch]:
+        """Join those parameters of a group that can share their kernels."""
+        sides = cache(self.sides_with_basis)
         alike = defaultdict(list)
-        for parameter in parameters:
+        for parameter in group["params"]:
+            if parameter.grad is None or not parameter.numel():
+                continue
             state = self.state[parameter]
+            if not state:
+                state.update(_new_state(parameter, sides().get(parameter, ())))
             kind = state["exp_avg"].shape, parameter.dtype, parameter.device
             alike[*kind, state["step"], frozenset(state)].append(parameter)
         for (shape, *_), members in alike.items():
             count = max(1, BATCH_VALUES // shape.numel())
             for first in range(0, len(members), count):
-                yield members[first : first + count]
+                parameters = members[first : first + count]
+                states = [self.state[parameter] for parameter in parameters]
+                stacks = {key: _stacked(states, key) for key in sorted(states[0].keys() - {"step"})}
+                weights = [as_real(parameter.detach()) for parameter in parameters]
+                keep_in_place([*stacks.values(), *weights])
+                yield _Batch(group, parameters, states, stacks, weights)
 
     def sides_with_basis(self) -> dict[Tensor, list[int]]:
         """Return the axes of each parameter's matrix whose eigenbases fit into the memory."""
@@ -144,34 +215,53 @@ def is_refreshed(step: int) -> bool:
     return step % every == 0 or step in EARLY_REFRESHES
 
 
-def _update(parameters: Sequence[Tensor], states: Sequence[State], group: dict[str, Any]) -> None:
-    """Take a step with parameters of one kind. All tensors have them along their first axis."""
-    for state in states:
+def _next_rates(batch: _Batch) -> _Rates:
+    """Count a step, and return its numbers."""
+    for state in batch.states:
         state["step"] += 1
-    step = states[0]["step"]
+    step = batch.states[0]["step"]
+    group = batch.group
     first, second = group["betas"]
-    stacks = {key: _stacked(states, key) for key in states[0] if key != "step"}
-    gradients = _stacked_gradients(parameters, like=stacks["exp_avg"])
+    inputs = batch.stacks["exp_avg"].shape[2]
+    lr = group["lr"] * math.sqrt(FEW_INPUTS / max(FEW_INPUTS, inputs))
+    correction = math.sqrt(1 - second**step)
+    return _Rates(
+        eps=group["eps"] * correction,
+        shrink=1 - lr * group["weight_decay"],
+        lr=lr * correction / (1 - first**step),
+    )
 
+
+def _operands(batch: _Batch) -> _Operands:
+    gradients = [parameter.grad for parameter in batch.parameters]
+    decays = bool(batch.group["weight_decay"])
+    return _Operands(batch.weights, gradients, batch.stacks, batch.group["betas"], decays)
+
+
+def _update_all(operands: Sequence[_Operands], rates: Tensor) -> None:
+    for own, own_rates in zip(operands, rates, strict=True):
+        _update(own, own_rates)
+
+
+def _update(operands: _Operands, rates: Tensor) -> None:
+    """Take a step with one batch."""
+    weights, of_weights, stacks, (first, second), decays = operands
+    eps, shrink, lr = rates.to(weights[0].device).unbind()
+    gradients = _stacked_gradients(of_weights, like=stacks["exp_avg"])
     mean = stacks["exp_avg"].lerp_(gradients, 1 - first)
     rotated = _rotated(gradients, stacks)
     squares = stacks["exp_avg_sq"].mul_(second).addcmul_(rotated, rotated, value=1 - second)
-    correction = math.sqrt(1 - second**step)
-    spread = squares.sqrt().add_(group["eps"] * correction)
-    updates = _rotated(_rotated(mean, stacks) / spread, stacks, back=True)
+    spread = squares.sqrt().add_(eps)
+    updates = _rotated(_rotated(mean, stacks) / spread, stacks, back=True).mul_(lr)
 
-    lr = group["lr"] * math.sqrt(FEW_INPUTS / max(FEW_INPUTS, gradients.shape[2]))
-    weights = [as_real(parameter) for parameter in parameters]
-    if group["weight_decay"]:
-        torch._foreach_mul_(weights, 1 - lr * group["weight_decay"])
+    if decays:
+        torch._foreach_mul_(weights, shrink)
     shaped = [update.view(like.shape) for update, like in zip(updates, weights, strict=True)]
-    torch._foreach_sub_(weights, shaped, alpha=lr * correction / (1 - first**step))
+    torch._foreach_sub_(weights, shaped)
 
     for side, vectors in zip(SIDES, (gradients, gradients.mT), strict=True):
         if f"{side}_basis" in stacks:
             stacks[f"{side}_covariance"].baddbmm_(vectors, vectors.mT, beta=second)
-            if is_refreshed(step):
-                _refresh_bases(stacks, side)
 
 
 def _matrix_shape(parameter: Tensor) -> tuple[int, int]:
@@ -218,9 +308,8 @@ def _are_slices(entries: Sequence[Tensor], stack: Tensor) -> bool:
     return all(e._base is stack and e.storage_offset() == i * size for i, e in enumerate(entries))
 
 
-def _stacked_gradients(parameters: Sequence[Tensor], *, like: Tensor) -> Tensor:
+def _stacked_gradients(gradients: Sequence[Tensor], *, like: Tensor) -> Tensor:
     """Always return a copy, as the rounding of a product can depend on its alignment."""
-    gradients = (parameter.grad for parameter in parameters if parameter.grad is not None)
     matrices = [as_real(gradient).reshape(like.shape[1:]) for gradient in gradients]
     return torch.stack(matrices).to(like.dtype)
 
@@ -234,7 +323,13 @@ def _rotated(matrices: Tensor, stacks: Stacks, *, back: bool = False) -> Tensor:
     return matrices
 
 
-def _refresh_bases(stacks: Stacks, side: str) -> None:
+def _refresh_bases(stacks: Stacks) -> None:
+    for side in SIDES:
+        if f"{side}_basis" in stacks:
+            _refresh_basis(stacks, side)
+
+
+def _refresh_basis(stacks: Stacks, side: str) -> None:
     """Diagonalise the covariances anew, and carry the second moments over to the new bases."""
     covariances = stacks[f"{side}_covariance"]
     squares = stacks["exp_avg_sq"]

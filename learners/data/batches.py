@@ -10,9 +10,8 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-import torch
 
-from learners.data.prefetch import has_nan, prefetcher
+from learners.data.prefetch import Prefetcher, has_nan
 from workflow.data.abilities.ragged import is_ragged
 from workflow.data.arrays.stored import any_stored
 from workflow.data.recipes import BatchRecipe, RawSamples, arrays_of
@@ -44,12 +43,12 @@ class GatheredArray(np.ndarray[Any, Any]):
         return np.asarray(self)
 
 
-def gathered(items: Sequence[Any], device: torch.device | None = None) -> Iterator[Batch]:
+def gathered(items: Sequence[Any], gpu: Prefetcher | None = None) -> Iterator[Batch]:
     """Yield micro-batches in order. A thread prepares the next one while the caller computes.
 
     Args:
         items: A `Batch` or `BatchRecipe` for each.
-        device: If this is a GPU, the thread also starts to copy the arrays there.
+        gpu: If given, the thread prepares the arrays on its device.
 
     Yields:
         Batches of normalised arrays (samples, ...).
@@ -57,7 +56,6 @@ def gathered(items: Sequence[Any], device: torch.device | None = None) -> Iterat
     Raises:
         PayloadLost: A frame was lost with its machine.
     """
-    gpu = device if device is not None and device.type == "cuda" else None
     first = arrays_of(items[0]) if items else {}
     size_bytes = sum(array.nbytes for array in first.values())
     is_quick = gpu is None and size_bytes < MIN_AHEAD_BYTES and not any_stored(first)
@@ -77,11 +75,11 @@ def gathered(items: Sequence[Any], device: torch.device | None = None) -> Iterat
 
 
 def _submit(
-    thread: ThreadPoolExecutor, item: Batch | BatchRecipe, gpu: torch.device | None
+    thread: ThreadPoolExecutor, item: Batch | BatchRecipe, gpu: Prefetcher | None
 ) -> Future[Batch]:
     """Allocate a batch's memory, and let the thread fill it."""
     if gpu is not None and not is_ragged(arrays_of(item)):  # ragged ones are collated on the CPU
-        return thread.submit(prefetcher(item, gpu))
+        return thread.submit(gpu, item)
     if isinstance(item, Batch):
         return thread.submit(lambda: item)
     # Allocate in the calling thread, whose heap holds the memory of earlier batches.

@@ -9,6 +9,7 @@ from functools import cache
 import numpy as np
 
 from workflow.data.arrays.huge_cells import GAP, huge_cells
+from workflow.data.arrays.stored import is_stored
 from workflow.data.types import Array
 from workflow.data.windows.steps import INPUT, TARGET
 
@@ -21,6 +22,8 @@ def with_huge_cells_masked(arrays: Mapping[str, Array]) -> dict[str, Array]:
     grid_axes = arrays[INPUT].ndim - 2 if INPUT in arrays else 0
     for name in arrays.keys() & {INPUT, TARGET} if grid_axes > 0 else ():
         array = arrays[name]
+        if is_stored(array):  # a `FrameCache` has assembled it, and so it has none
+            continue
         size = max(np.fmax.reduce(array, axis=None), -np.fmin.reduce(array, axis=None))
         if not size > GAP:
             continue

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any, Protocol
 
@@ -37,7 +37,7 @@ class Adapter(Protocol):
 
     def gradient(
         self, batch: Batch, name: str, out: Tensor, ready: Ready | None, weight: float = 1.0
-    ) -> tuple[dict[str, float], str]:
+    ) -> tuple[Mapping[str, float], str]:
         """Write `weight` times a gradient to `out`. Return the loss terms, and any problem."""
 
     def apply(
@@ -95,7 +95,7 @@ class InPlaceAdapter:
 
     def gradient(
         self, batch: Batch, name: str, out: Tensor, ready: Ready | None, weight: float = 1.0
-    ) -> tuple[dict[str, float], str]:
+    ) -> tuple[Mapping[str, float], str]:
         if ready is None and weight == 1 and out.device == self.device:
             return self._learner.backward(batch, out)[0], ""
         self._learner.prepare(batch.arrays)
@@ -161,7 +161,7 @@ class ArrayAdapter:
 
     def gradient(
         self, batch: Batch, name: str, out: Tensor, ready: Ready | None, weight: float = 1.0
-    ) -> tuple[dict[str, float], str]:
+    ) -> tuple[Mapping[str, float], str]:
         credited = [name] if self._recomputes and name != self._name else []
         metrics, gradient = self._learner.gradient(batch, *credited)
         return dict(metrics["loss"]), copy_gradient(gradient.values, out, weight)

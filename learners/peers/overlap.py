@@ -5,7 +5,7 @@ Copies from a GPU to pinned host memory use a side stream; on one device they ar
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -16,7 +16,7 @@ from learners.peers.buckets import choose_buckets
 from learners.peers.transport import ExchangeFailed
 from learners.state.layout import FlatLayout
 
-Backward = Callable[[Tensor | None], tuple[dict[str, float], Tensor]]
+Backward = Callable[[Tensor | None], tuple[Mapping[str, float], Tensor]]
 Ready = Callable[[int, int], None]  # receives the first and the end of a range that is complete
 
 
@@ -76,7 +76,7 @@ class GradientCopier:
 
     def fill(
         self, out: Tensor, backward: Backward, ready: Ready | None, weight: float = 1.0
-    ) -> dict[str, float]:
+    ) -> Mapping[str, float]:
         """Run a backward pass into `out` and return the loss terms.
 
         Args:

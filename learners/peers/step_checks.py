@@ -47,14 +47,15 @@ class StepChecker:
         checks: Those of the current block.
         first_step: Its first step.
         buffers: See `GradientShape`.
+        usual_norm: That of this group's previous step.
     """
 
     def __init__(self, checksum: Callable[[], Tensor] | None = None) -> None:
         self.checks = Checks()
         self.first_step = 0
         self.buffers = 0
+        self.usual_norm = 0.0
         self._checksum = checksum
-        self._usual_norm = 0.0  # of this group's previous step
 
     def checksum(self) -> Tensor:
         """Return this rank's checksum, or 0. Call this after its gradients of the step."""
@@ -92,7 +93,7 @@ class StepChecker:
             suspects = self._suspects(step, inputs, norms)
             if suspects:
                 raise StepRefused(Objection(norms=suspects))
-        report.usual_norm = self._usual_norm
+        report.usual_norm = self.usual_norm
 
     def _suspects(
         self, step: int, inputs: Sequence[Contribution], norms: Sequence[float]
@@ -103,7 +104,7 @@ class StepChecker:
                 largest[gradient.ranks[0]] = max(norm, largest.get(gradient.ranks[0], 0.0))
         peers = [*largest.values()]
         checks = self.checks
-        before = self._usual_norm or checks.usual_norm
+        before = self.usual_norm or checks.usual_norm
         usual = statistics.median_low(peers) if len(peers) > 1 else before
         limit = max(min(FAR_LARGER * usual, sys.float_info.max), checks.accepted_norm)
         known = [checks.cleared.get((step, gradient.part), 0.0) for gradient in inputs]
@@ -115,7 +116,7 @@ class StepChecker:
         positions = not_finite or too_large
         suspects = tuple((position, norms[position]) for position in positions)
         if peers and not suspects:
-            self._usual_norm = statistics.median_low(peers)
+            self.usual_norm = statistics.median_low(peers)
         return suspects
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -16,6 +16,7 @@ from torch import Tensor
 
 from learners.attacks import Equivocate
 from learners.data.batches import gathered
+from learners.data.prefetch import Prefetcher
 from learners.learner import LARGE, TorchLearner
 from learners.networks import global_rng_preserved
 from learners.peers.adapters import Adapter, adapt, copy_gradient
@@ -151,7 +152,9 @@ class Worker:
         self._shard_attack = shard_attack
         self._equivocation = equivocation
         self._learner: Adapter | None = None if reducer else adapt(wrapped, name, attacks=attacks)
-        self._gpu = GpuSampler(self._learner.device if self._learner else torch.device("cpu"))
+        device = self._learner.device if self._learner else torch.device("cpu")
+        self._gpu = GpuSampler(device)
+        self._prefetcher = Prefetcher(device) if device.type == "cuda" else None
         self._momentum = Momentum(aggregation.momentum)
 
         # Of the current group:
@@ -306,6 +309,8 @@ class Worker:
         # The digests of scheduled replicas would not show which link damaged a partial sum.
         self._channel = _checked(transport) if settings.needs_checksums or replicas else transport
         method = self._method(transport.group, scheduled=plan is not None)
+        if type(self.wrapped) is TorchLearner:  # a sole one leaves them to its review
+            self.wrapped.reads_losses = method is not Method.SOLE
         if method is Method.SOLE and self._learner is not None:
             self._reduction = SoleGradient(self._shape, self._learner.device)
         elif method is Method.COLLECTIVE_MEAN:
@@ -456,7 +461,6 @@ class Worker:
         self._begin_block(transport, block, idle=not items)
         saving_s = time.perf_counter() - began
 
-        batches = self._load(items)
         reports: list[StepReport] = []
         fault = None
         objection = None
@@ -466,20 +470,16 @@ class Worker:
             self._prepare_reduction(block)
             if block.checks.first_weights:
                 first_checksum = float(self._checker.checksum())
-            for step in block.steps:
-                if reports:  # inline, the peers update first, so that an abort finds equal weights
-                    yield
-                carried = {**self._carried}
-                report = yield from self._step(transport, block, step, batches)
-                report.ended_s = time.perf_counter() - began
-                reports.append(report)
-                if report.skipped:
-                    break
+            take_steps = partial(self._steps, transport, block, items, reports, began)
+            if review := self._review_afterwards(block, items, reports):
+                with review:
+                    yield from take_steps()
+            if not reports:
+                yield from take_steps()
         except StepRefused as e:
             objection = e.objection
             if objection.checksums and items:
                 cause = self._cause_of_divergence(transport, block, items[0])
-            self._carried = carried
         except Exception as e:
             if isinstance(e, Disagreement) and block.traced and self._remote:
                 time.sleep(LINGER_S)
@@ -510,6 +510,51 @@ class Worker:
             self._finished = block.number
         return result
 
+    def _review_afterwards(
+        self, block: Block, items: Sequence[Any], reports: list[StepReport]
+    ) -> AbstractContextManager[None] | None:
+        """Return the context in which a sole learner reads nothing, if its steps can be undone."""
+        sole = self._reduction
+        if not (isinstance(sole, SoleGradient) and sole.expects_regular_steps):
+            return None
+        if type(self.wrapped) is not TorchLearner or block.shards or isinstance(items[0], Gradient):
+            return None
+        restore = self.wrapped.savepoint()
+        if restore is None:
+            return None
+
+        def roll_back() -> None:
+            self._updating = True
+            restore()
+            self._updating = False
+            self._computing = None
+
+        return sole.reviewing_afterwards(reports, roll_back)
+
+    def _steps(
+        self,
+        transport: Transport,
+        block: Block,
+        items: Sequence[Any],
+        reports: list[StepReport],
+        began: float,
+    ) -> Exchanges[None]:
+        """Take the steps of a block up to one that is skipped, and add their reports."""
+        batches = self._load(items)
+        for step in block.steps:
+            if reports:  # inline, the peers update first, so that an abort finds equal weights
+                yield
+            carried = {**self._carried}
+            try:
+                report = yield from self._step(transport, block, step, batches)
+            except StepRefused:
+                self._carried = carried
+                raise
+            report.ended_s = time.perf_counter() - began
+            reports.append(report)
+            if report.skipped:
+                break
+
     def _cause_of_divergence(self, transport: Transport, block: Block, example: Any) -> str:
         """Return how the model itself makes the learners' weights differ, or ""."""
         inputs = next(iter(block.steps.values()))
@@ -539,7 +584,7 @@ class Worker:
         """Return a block's voted gradients, or its micro-batches as they are assembled."""
         if items and isinstance(items[0], Gradient):
             return iter(items)
-        return gathered(items, None if self._learner is None else self._learner.device)
+        return gathered(items, self._prefetcher)
 
     def _prepare_reduction(self, block: Block) -> None:
         reduction = self._reduction

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack
 from typing import Any
 
@@ -198,7 +198,8 @@ class ModelReplica:
     ) -> Any:
         """Return the model's input tensors; raise DataError if an array is invalid."""
         if ModelAttributes(self._model).input_frames and (masked := with_huge_cells_masked(arrays)):
-            arrays, copies = {**arrays, **masked}, None
+            arrays = {**arrays, **masked}
+            copies = {name: copy for name, copy in (copies or {}).items() if name not in masked}
         return model_tensors(
             self._model,
             arrays,
@@ -270,14 +271,38 @@ class ModelReplica:
         load_weights(self._network, state)
         self.last_step = int(state.get(LAST_STEP, -1))
         self._updates = self.last_step + 1 - int(state.get(SKIPPED, 0))
-        self._set_trainable(self._trainable_at_first)  # the optimizer may choose by this
-        self._optimizer.restart(self._updates, state)
-        self._set_trainable(self._trainable_at_first ^ np.asarray(state.get(TOGGLED, 0), bool))
-        self._optimizer.load(optimizer_state)
-        load_weights(self._network, state)  # the restart may have moved them
+        trainable = self._trainable_at_first ^ np.asarray(state.get(TOGGLED, 0), bool)
+        self._restore_optimizer(optimizer_state, state, trainable)
+        load_weights(self._network, state)
         if self._average:
             self._average.load(state)
         return self.digest()
+
+    def _savepoint(self) -> Callable[[], None]:
+        """Like `state` with `load_state`, but nothing leaves the device."""
+        weights = [*self._parameters.values(), *self._buffers.tensors()]
+        weights += self._average.tensors() if self._average else []
+        tensors = [tensor.detach() for tensor in weights if 0 not in tensor.stride()]
+        copies = [tensor.clone() for tensor in tensors]
+        entries, schedule = self._optimizer.copies()
+        counters = self.last_step, self._updates
+        trainable = self._trainable()
+
+        def restore() -> None:
+            self.last_step, self._updates = counters
+            self._restore_optimizer(entries, schedule, trainable)
+            torch._foreach_copy_(tensors, copies)
+
+        return restore
+
+    def _restore_optimizer(
+        self, entries: Mapping[str, Tensor], state: Mapping[str, Array], trainable: Array
+    ) -> None:
+        """Rebuild it, which may move the weights."""
+        self._set_trainable(self._trainable_at_first)  # the optimizer may choose by this
+        self._optimizer.restart(self._updates, state)
+        self._set_trainable(trainable)
+        self._optimizer.load(entries)
 
     def digest(self) -> str:
         """Hash the names, dtypes, shapes and bytes of the parameters and buffers."""

@@ -56,6 +56,10 @@ class Buffers:
             if buffer is not None and buffer.layout == torch.strided
         ]
 
+    def tensors(self) -> list[Tensor]:
+        """Return the buffers that are no caches."""
+        return [b for name, *_, b in self._current() if self._place(name, b) is not None]
+
     def _place(self, name: str, buffer: Tensor) -> slice | None:
         place, shape = self._places.get(name, (None, None))
         return place if shape == buffer.shape else None

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from learners.components.complex_values import as_real
-from learners.optimizers import SGD, Adam
+from learners.optimizers import SGD, Adam, Soap
 from learners.protocols import Optimizer, OptimizerInstance
 from learners.runtime.compiled import plain_names
 from learners.state.buffers import dense_buffers, same_values
@@ -171,6 +171,13 @@ class OptimizerState:
         """Return copies of all state entries; empty before the first step."""
         return {name: array.copy() for name, array in self.views().items()}
 
+    def copies(self) -> tuple[dict[str, Tensor], dict[str, Array]]:
+        """Return what `load` and `restart` need of an optimizer that `is_known`."""
+        entries = _entries(self._optimizer, self._parameters)
+        copies = {n: v.clone() if isinstance(v, Tensor) else v for n, v in entries.items()}
+        schedule = self._schedule.save()
+        return copies, {} if schedule is None else {SCHEDULE: schedule}
+
     def views(self) -> dict[str, Array]:
         """Like `arrays`, sharing their memory where possible."""
         entries = _entries(self._optimizer, self._parameters)
@@ -218,6 +225,13 @@ class OptimizerState:
         plugin = self._plugin.optimizer if isinstance(self._plugin, Scheduled) else self._plugin
         of_torch = isinstance(plugin, TorchOptimizer) and plugin.optimizer.use.startswith("torch.")
         return of_torch or type(plugin) in (Adam, SGD)
+
+    @property
+    def is_known(self) -> bool:
+        """Whether all its state is known to be in its entries and its schedule."""
+        plugin = self._plugin.optimizer if isinstance(self._plugin, Scheduled) else self._plugin
+        is_soap = isinstance(plugin, TorchOptimizer) and plugin.optimizer.target is Soap
+        return is_soap or self._is_standard
 
     def restart(self, updates: int, state: Mapping[str, Array] | None = None) -> None:
         """Rebuild the optimizer, with its schedule as in a state or else after `updates` steps.

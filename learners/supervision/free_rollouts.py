@@ -6,23 +6,24 @@ that has grown all the way, because its simulation may well do the same, and one
 growing at the end of its data. That shows in samples whose values lie beyond those of all
 *settled* samples, in which the field does not grow.
 
-Only buffers carry state between batches, so a gradient depends only on weights and batch.
+Only buffers carry state between batches, so a gradient depends only on weights, batch and step.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn.parameter import UninitializedBuffer, is_lazy
+from torch.nn.parameter import UninitializedBuffer
 
 from learners.networks import infer
+from learners.runtime.capture import captured, current_step
 
-BUFFER = "billow_range"  # (3, channels): the least and greatest values, and batches since a rollout
+BUFFER = "billow_range"  # (3, channels): the least and greatest values, and an unused row
 SETTLED = "billow_settled_range"  # (2, SLOTS): the least and greatest values of settled samples
 SLOTS = 64  # further channels share them
 FADING = 1e-3  # of the range per batch, because the normalisation changes
@@ -34,7 +35,7 @@ TRAINED_STATES, TRAINED_STEPS = 4, 4
 STEPS_PER_READ = 16  # of a free rollout, after which the host waits for the device
 GROWTH_BLOCKS = 8  # of a rollout, whose means must all rise for a field to be growing
 
-Step = Callable[[Tensor], Tensor]  # advances frames (states, history x channels, *grid)
+Step = Callable[[nn.Module, Tensor], Tensor]  # advances frames (states, history x channels, *grid)
 
 
 def add_range(network: nn.Module) -> None:
@@ -46,30 +47,30 @@ def add_range(network: nn.Module) -> None:
 def range_buffer(network: nn.Module, channels: int) -> Tensor:
     """Return the buffer, which gets its size if it has none."""
     buffer = network.get_buffer(BUFFER)
-    if is_lazy(buffer):
+    if isinstance(buffer, UninitializedBuffer):  # `is_lazy` cannot be compiled
         buffer.materialize((3, channels))
         buffer.zero_()
     return buffer
 
 
-@torch.no_grad()
-def note_batch(network: nn.Module, frames: Tensor, steps: int) -> bool:
-    """Include true frames (batch, channels, *grid) in the range. Return whether a rollout is due.
+def is_due(steps: int) -> bool:
+    """Return whether the current training step has a rollout of this length, on all learners."""
+    period = max(1, math.floor(steps / STEPS_PER_BATCH + 0.5))
+    return current_step() >= 0 and (current_step() + 1) % period == 0
 
-    All learners have the same buffer, so they roll out in the same training step.
-    """
+
+@torch.no_grad()
+def note_batch(network: nn.Module, frames: Tensor) -> None:
+    """Include true frames (batch, channels, *grid) in the range."""
     axes = (0, *range(2, frames.ndim))
-    low, high, batches = range_buffer(network, frames.shape[1])
+    low, high, _ = range_buffer(network, frames.shape[1])
     low.copy_(torch.minimum((1 - FADING) * low, frames.amin(axes)))
     high.copy_(torch.maximum((1 - FADING) * high, frames.amax(axes)))
-    is_due = bool(batches[0] + 1.5 > steps / STEPS_PER_BATCH)
-    batches.copy_(batches * 0 if is_due else batches + 1)
-    return is_due
 
 
 @torch.no_grad()
-def note_growth(network: nn.Module, start: Tensor, end: Tensor, rollout_length: float) -> Tensor:
-    """Include a batch in the settled range. Return for each channel whether its data outgrows it.
+def note_growth(network: nn.Module, start: Tensor, end: Tensor, rollout_length: float) -> None:
+    """Include a batch in the settled range.
 
     Args:
         network: Has the buffers.
@@ -87,23 +88,30 @@ def note_growth(network: nn.Module, start: Tensor, end: Tensor, rollout_length: 
     least, greatest = network.get_buffer(SETTLED).mul_(1 - FADING)
     least.scatter_reduce_(0, slots, (lows * is_settled).amin(dim=(0, 1)).to(least), "amin")
     greatest.scatter_reduce_(0, slots, (highs * is_settled).amax(dim=(0, 1)).to(least), "amax")
-    least, greatest = least[slots], greatest[slots]
+
+
+def is_outgrown(network: nn.Module, channels: int) -> Tensor:
+    """Return for each channel whether its data outgrows the settled range."""
+    low, high, _ = range_buffer(network, channels)
+    slots = torch.arange(channels, device=low.device) % SLOTS
+    least, greatest = network.get_buffer(SETTLED)[:, slots]
     beyond: Tensor = torch.maximum(least - low, high - greatest)
     return beyond.gt(OUTGROWN * (greatest - least))
 
 
-@dataclass(frozen=True)
-class FreeRollout:
+class FreeRollout(NamedTuple):
     """One rollout of a model.
 
     Attributes:
-        step: Advances states.
+        network: The model's.
+        step: Advances states with it.
         low: The least value of each channel in the data.
         high: The greatest.
         scale: The unit of each channel's loss, to broadcast with a state.
-        is_growing: Whether the data shows that of each channel; see `note_growth`.
+        is_growing: Whether the data shows that of each channel; see `is_outgrown`.
     """
 
+    network: nn.Module
     step: Step
     low: Tensor
     high: Tensor
@@ -118,7 +126,7 @@ class FreeRollout:
         chosen = torch.linspace(0, len(strayed) - 1, TRAINED_STATES).long().tolist()
         state, excesses = torch.cat([strayed[i] for i in chosen]), []
         for _ in range(TRAINED_STEPS):
-            state = self.step(state)
+            state = self.step(self.network, state)
             excesses.append((self._excess(state, MARGIN) / self.scale).flatten(1))
         norms: Tensor = torch.linalg.vector_norm(torch.cat(excesses), dim=1)
         return norms.mean() / math.sqrt(excesses[0].shape[1])
@@ -126,32 +134,41 @@ class FreeRollout:
     def _strayed_states(self, start: Tensor, steps: int) -> list[Tensor]:
         """Return the states that lead to an excess within a few steps, unless the field grows."""
         recent, strayed, moments = [start], [], []
-        for state, has_strayed in self._states(start, steps):
-            cells = self._newest(state)[0].flatten(1)
-            moments.append(torch.stack([cells.mean(dim=1), cells.var(dim=1, correction=0)]))
+        for state, own_moments, has_strayed in self._states(start, steps):
+            moments.append(own_moments)
             if has_strayed:
                 strayed.append(recent[0])
             recent = [*recent, state][-TRAINED_STEPS:]
         is_outside = self._excess(recent[-1], MARGIN)[0].flatten(1).any(dim=1)
         return [] if self._grows(torch.stack(moments), is_outside) else strayed
 
-    def _states(self, state: Tensor, steps: int) -> Iterator[tuple[Tensor, bool]]:
-        """Yield each state and whether it has an excess, up to the first that is lost.
+    def _states(self, state: Tensor, steps: int) -> Iterator[tuple[Tensor, Tensor, bool]]:
+        """Yield each state, its moments and whether it has an excess, up to the first that is lost.
 
         Until the host learns of that one, its step is repeated, so the network never gets it.
         """
+        advance = partial(captured(FreeRollout._advance), self)
+        state = state.clone(memory_format=torch.contiguous_format)
         for first in range(0, steps, STEPS_PER_READ):
-            states, flags = [], []
+            found = []
             for _ in range(min(STEPS_PER_READ, steps - first)):
-                following = infer(partial(self.step, state)).detach()
-                is_lost = self._excess(following, LOST_MARGIN).any()
-                states.append(following)
-                flags.append(torch.stack([self._excess(following, MARGIN).any(), is_lost]))
-                state = torch.where(is_lost, state, following)
-            for one, (has_strayed, ends) in zip(states, torch.stack(flags).tolist(), strict=True):
-                yield one, has_strayed
+                # The next replay of a CUDA graph overwrites its results.
+                state, *results = [one.detach().clone() for one in infer(partial(advance, state))]
+                found.append(results)
+            states, moments, flags = zip(*found, strict=True)
+            for i, (has_strayed, ends) in enumerate(torch.stack(flags).tolist()):
+                yield states[i], moments[i], has_strayed
                 if ends:
                     return
+
+    def _advance(self, state: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+        """Return the state to go on from, the next state, its moments, and its two flags."""
+        following = self.step(self.network, state).detach().contiguous()
+        is_lost = self._excess(following, LOST_MARGIN).any()
+        flags = torch.stack([self._excess(following, MARGIN).any(), is_lost])
+        cells = self._newest(following)[0].flatten(1)
+        moments = torch.stack([cells.mean(dim=1), cells.var(dim=1, correction=0)])
+        return torch.where(is_lost, state, following), following, moments, flags
 
     def _grows(self, moments: Tensor, is_outside: Tensor) -> bool:
         """Return whether the variance of all channels, or each channel that is outside, grows."""

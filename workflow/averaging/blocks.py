@@ -251,7 +251,7 @@ class StepReport:
         ended_s: Time from the start of the block to the end of the step.
     """
 
-    losses: dict[str, tuple[dict[str, float], float]] = field(default_factory=dict)
+    losses: dict[str, tuple[Mapping[str, float], float]] = field(default_factory=dict)
     totals: Sequence[float] = ()
     rejected: tuple[str, ...] = ()
     problems: dict[str, str] = field(default_factory=dict)

@@ -106,8 +106,12 @@ class Config(ConfigSection):
         own = self.learners.model_dump(exclude_defaults=True).keys() & {"use", "stages", "attacks"}
         own |= self.reducer.model_dump(exclude_defaults=True).keys() - {"timeout_s", "max_skipped"}
         is_fixed = own or self.faults or "count" in self.learners.model_fields_set
-        on_cpu = self.learners.model.get("device") == "cpu" or self.cluster.gpus.get("learner") == 0
-        return 1 if gpus == 1 and not (is_fixed or on_cpu) else self.nodes["learner"]
+        return 1 if gpus == 1 and not (is_fixed or self.stays_on_cpu) else self.nodes["learner"]
+
+    @property
+    def stays_on_cpu(self) -> bool:
+        """Whether the learners leave any GPUs alone."""
+        return self.learners.model.get("device") == "cpu" or self.cluster.gpus.get("learner") == 0
 
     @property
     def nodes(self) -> dict[Kind, int]:

@@ -26,6 +26,13 @@ LEAST_POWER = 1e-6  # at which the formula is the logarithm, within the precisio
 ScalingSpec = Sequence[Mapping[str, float] | None]  # by channel
 
 
+def standardised(values: Any, mean: Any, std: Any) -> Any:
+    """Return (values - mean) / std in the precision of the mean, with the same bits everywhere."""
+    centred = values - mean
+    centred *= 1 / std
+    return centred
+
+
 def constant_like(constant: Any, values: Any) -> Any:
     """Return an array as a constant with the library, the type and the device of some values."""
     library = library_of(values)

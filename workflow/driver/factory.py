@@ -157,6 +157,7 @@ class ActorFactory:
         }
         if self._plan.shard is Shard:
             arguments["defers"] = True
+            arguments["for_gpu"] = self._executor.gpus() > 0 and not self._config.stays_on_cpu
         if self._config.reducer.votes:
             arguments["digests"] = True
         if chains.is_ragged(self._plan.chain):

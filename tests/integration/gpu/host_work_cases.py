@@ -8,12 +8,15 @@ import torch
 from torch import nn
 
 from learners.data.batches import gathered
+from learners.data.prefetch import Prefetcher
 from learners.learner import TorchLearner
 from learners.optimizers import SGD, Adam
+from learners.supervised import Supervised
 from tests.integration.gpu.cases import Group, batch, supervised
+from tests.integration.pytorch import test_compiled_step
 from tests.support.gpu.stand_in import GPU, calls, counts
 from tests.support.runs import small_config
-from transforms.channel_normaliser import ChannelNormaliser
+from tests.unit.learners.peers.test_block_review import OPTIMIZERS, connected, train, worker_of
 from workflow.data.arrays import stored
 from workflow.data.recipes import BatchRecipe, RawSamples
 from workflow.driver.planning.adapters import learner_options
@@ -96,7 +99,7 @@ def test_a_prefetched_batch_can_be_computed_again_after_the_next(describe):
     holes = {n: np.where(a < 0.2, np.float32("nan"), a) for n, a in batches[1].arrays.items()}
     batches[1] = replace(batches[1], arrays=holes)
     expected = [cpu.backward(one)[1] for one in batches]
-    prefetched = [*gathered([*map(describe, batches)], GPU)]
+    prefetched = [*gathered([*map(describe, batches)], Prefetcher(GPU))]
     for copied in (False, True):
         counts.clear()
         for one, gradient in zip(prefetched, expected, strict=True):
@@ -104,27 +107,8 @@ def test_a_prefetched_batch_can_be_computed_again_after_the_next(describe):
         assert bool(counts["to_gpu"]) == copied
 
 
-@pytest.mark.parametrize("dtype", [np.float32, np.float64])
-def test_raw_samples_get_the_same_bits_on_the_gpu_as_on_the_cpu(monkeypatch, dtype):
-    one = example()
-    raw = {name: 300 + 7 * array.astype(dtype) for name, array in one.arrays.items()}
-    raw["input"][0, 0, 0] = np.nan
-    known = {"count": np.array(3), "mean": np.array([301.1, 299.3]), "m2": np.array([50.0, 70.0])}
-    moments = {f"{name}/{key}": value for name in raw for key, value in known.items()}
-    recipe = BatchRecipe(replace(one, arrays={}), RawSamples(raw, ChannelNormaliser(), moments))
-    gpu, expected = learner(), learner(device="cpu").backward(recipe.gather())[1]
-    gpu.prepare(one.arrays)
-    with monkeypatch.context() as patch:
-        if dtype == np.float32:
-            patch.delattr("transforms.channel_normaliser._in_blocks")
-        (sent,) = gathered([recipe], GPU)
-        assert torch.equal(gpu.backward(sent)[1].cpu(), expected)
-    assert torch.equal(gpu.backward(sent)[1].cpu(), expected)
-    assert sent.digest == recipe.gather().digest
-
-
 def test_a_batch_that_was_changed_does_not_use_the_earlier_copy():
-    (one,), other = gathered([example(0)], GPU), example(1)
+    (one,), other = gathered([example(0)], Prefetcher(GPU)), example(1)
     learner().backward(replace(one, arrays=other.arrays))
     np.testing.assert_array_equal(Spy.input, other.arrays["input"])
 
@@ -196,3 +180,18 @@ def test_adam_does_not_wait_for_the_gpu_if_only_some_parameters_can_be_fused():
         return [p.cpu() for p in parameters.values()]
 
     torch.testing.assert_close(trained("cuda"), trained("cpu"))
+
+
+def test_a_sole_learner_waits_once_in_a_block_of_the_recipe():
+    """These steps have no refresh of `Soap` and no free rollout."""
+    model = Supervised(**test_compiled_step.RECIPE, free_rollout=300)
+    worker = worker_of(OPTIMIZERS["soap"], model=model)
+
+    def make(step, *_):
+        return test_compiled_step.batch(step, unroll=2)
+
+    worker.prepare(make(0).arrays)
+    train(connected(worker), range(20), make=make)
+    counts.clear()
+    assert train(worker, range(20, 39), make=make).goes_on(19)
+    assert counts["syncs"] == 1

@@ -14,7 +14,7 @@ from torch import nn
 import billow
 from learners.learner import TorchLearner
 from learners.optimizers import Adam
-from learners.replica import loss_compiler
+from learners.replica import step_compiler
 from learners.supervised import Supervised
 from tests.integration.recipe.test_training import SHORT, config_of, weights
 from tests.support.runs import small_config
@@ -48,7 +48,7 @@ def graphs(monkeypatch):
         found.append(graph)
         return torch._dynamo.lookup_backend("aot_eager")(graph, inputs)
 
-    monkeypatch.setattr(loss_compiler, "backend", lambda device: {"backend": recording})
+    monkeypatch.setattr(step_compiler, "backend", lambda device: {"backend": recording})
     return found
 
 
@@ -108,9 +108,10 @@ def quartic(output, target):
         pytest.param({"network": noisy_network, "loss": quartic}, {"land": True}, id="own loss"),
     ],
 )
-def test_all_steps_take_one_graph(graphs, settings, data):
+def test_the_loss_takes_one_graph_and_free_rollouts_another(graphs, settings, data):
     compiler = train_alike(Supervised(**settings), [batch(step, **data) for step in range(5)])
-    assert (compiler.refusal, compiler.graphs, len(graphs)) == ("", 1, 1)
+    count = 1 + ("free_rollout" in settings)
+    assert (compiler.refusal, compiler.graphs, len(graphs)) == ("", count, count)
 
 
 @dataclass(frozen=True)
@@ -178,12 +179,12 @@ def test_a_graph_with_a_wrong_gradient_is_never_used(monkeypatch):
     def doubling(graph, inputs):
         return lambda *values: [2 * x - x.detach() for x in graph(*values)]
 
-    monkeypatch.setattr(loss_compiler, "backend", lambda device: {"backend": doubling})
+    monkeypatch.setattr(step_compiler, "backend", lambda device: {"backend": doubling})
     assert "another gradient" in train_alike(PlugIn(), [*map(batch, range(2))]).refusal
 
 
 def test_batches_of_ever_new_shapes_end_the_compilation(graphs, monkeypatch):
-    monkeypatch.setattr(loss_compiler, "MOST_GRAPHS", 2)
+    monkeypatch.setattr(step_compiler, "MOST_GRAPHS", 2)
     batches = [
         replace(batch(n), arrays={name: a[..., n:] for name, a in batch(n).arrays.items()})
         for n in range(4)

@@ -7,8 +7,15 @@ import torch
 from torch import nn
 
 from learners.data.inputs import VALID
+from learners.runtime.capture import taking_step
 from learners.supervised import Supervised
-from learners.supervision.free_rollouts import FreeRollout, add_range, note_batch, range_buffer
+from learners.supervision.free_rollouts import (
+    FreeRollout,
+    add_range,
+    is_due,
+    note_batch,
+    range_buffer,
+)
 
 X = torch.arange(32) * 2 * math.pi / 32
 WAVE, ZIGZAG = torch.sin(X), torch.cos(16 * X)
@@ -49,13 +56,13 @@ OPPOSED = {
 def loss_of(history, second_range=1.0):
     """The state has two frames, of which the older one only counts the steps."""
 
-    def step(states):
+    def step(network, states):
         times = [float(state[0, 0]) + 1 for state in states]
         return torch.stack([torch.cat([channels(t, t), history(t)]) for t in times])
 
     start = torch.cat([channels(0, 0), history(0)])[None]
     high = torch.tensor([1.0, second_range])
-    return FreeRollout(step, -high, high, 1.0).loss(start, 300)
+    return FreeRollout(nn.Identity(), step, -high, high, 1.0).loss(start, 300)
 
 
 @pytest.mark.parametrize("name", LEFT_ALONE)
@@ -101,8 +108,12 @@ def test_a_rollout_ends_at_its_first_lost_state_which_is_never_advanced(lost_at)
 def test_the_range_outlasts_a_batch_and_rollouts_come_at_a_fixed_cost():
     network = nn.Identity()
     add_range(network)
-    due = [note_batch(network, (3 if i == 0 else 1) * WAVE[None, None], 60) for i in range(9)]
-    assert [i for i, flag in enumerate(due) if flag] == [3, 7]
+    due = []
+    for step in range(9):
+        note_batch(network, (3 if step == 0 else 1) * WAVE[None, None])
+        with taking_step(step):
+            due += [step] if is_due(60) else []
+    assert due == [3, 7]
     assert range_buffer(network, 1)[:2, 0].tolist() == pytest.approx([-3, 3], rel=0.01)
 
 
@@ -129,7 +140,8 @@ class Late(nn.Module):
         self.calls = 0
 
     def forward(self, fields):
-        self.calls += 1
+        is_batch = len(fields) == 8
+        self.calls = 0 if is_batch else self.calls + 1
         return fields * channels(0.9, self.gain * (0.99 if self.calls < 100 else 1.06))
 
 
@@ -144,11 +156,11 @@ def test_late_growth_is_opposed_only_if_the_data_does_not_show_it(name, unroll):
     for steps in (None, 300):
         model = Supervised(network=Late(), input_frames=1, free_rollout=steps)
         network, generator = model.build(), torch.Generator().manual_seed(0)
-        for _ in range(40):
+        for step in range(40):
             starts = torch.randint(200 - unroll, (8,), generator=generator)
             targets = data[starts[:, None] + 1 + torch.arange(unroll)]
-            network.calls = 0
-            total = model.losses(network, {"input": data[starts], "target": targets}, generator)
+            with taking_step(step):
+                total = model.losses(network, {"input": data[starts], "target": targets}, generator)
         gradients.append(float(torch.autograd.grad(total["total"], network.gain)[0]))
     assert (gradients[1] != gradients[0]) == (name in BOUNDED)
 
@@ -175,8 +187,9 @@ def test_only_the_gradient_of_a_batch_changes(masked):
     for steps in (None, 300):
         model = Supervised(network=Unstable(), input_frames=1, free_rollout=steps)
         network = model.build()
-        for _ in range(20):
-            total = model.losses(network, arrays, torch.Generator())["total"]
+        for step in range(20):
+            with taking_step(step):
+                total = model.losses(network, arrays, torch.Generator())["total"]
         found.append((float(total.detach()), float(torch.autograd.grad(total, network.gain)[0])))
     assert found[1][0] == found[0][0]
     assert found[1][1] > found[0][1] + 0.01

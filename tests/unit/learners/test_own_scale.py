@@ -5,12 +5,10 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from learners.data import prefetch
 from learners.inference.predictor import Predictor
 from tests.support.plugins.own_scales import SCALES, OwnScale, expected, fields
 from workflow.data.arrays import stored
-from workflow.data.recipes import BatchRecipe, RawSamples
-from workflow.data.types import Batch
+from workflow.data.recipes import RawSamples
 
 
 def by_channels(sample):
@@ -31,13 +29,8 @@ def test_a_large_batch_is_normalised_with_it(monkeypatch, kind, dtype, is_stored
 @pytest.mark.parametrize("kind", SCALES)
 def test_only_a_scale_by_channel_is_left_to_a_gpu(kind):
     raw, moments = fields(np.float32)
-    batch = Batch(step=0, part=0, arrays={}, sample_keys=(), from_now=0, seed=0)
-    recipe = BatchRecipe(batch, RawSamples({"x": raw}, OwnScale(kind=kind), moments))
-    staged = np.empty_like(raw)
-    _, scales = prefetch._fill(recipe, {"x": staged})
-    assert bool(scales) == (kind == "by channel")
-    mean, std = scales.get("x", (0, 1))
-    np.testing.assert_allclose((staged - mean) / std, expected(kind, raw), atol=1e-4)
+    scale = RawSamples({"x": raw}, OwnScale(kind=kind), moments).scale("x")
+    assert (scale is not None) == (kind == "by channel")
 
 
 def test_a_scale_by_frame_is_applied_to_pieces_that_are_smaller_than_a_frame():

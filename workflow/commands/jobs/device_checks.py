@@ -42,9 +42,7 @@ def check_devices(
     executor: RayExecutor, nodes: Sequence[ClusterNode], config: Config | None
 ) -> Iterator[Finding]:
     """Start a rank on each GPU or, if the learners would use none, on each node."""
-    cpu = config is not None and (
-        config.learners.model.get("device") == "cpu" or config.cluster.gpus.get("learner") == 0
-    )
+    cpu = config is not None and config.stays_on_cpu
     places = [] if cpu else [node for node in nodes for _ in range(int(node.gpus))]
     gpu, places = bool(places), places or list(nodes)
     if not gpu and len(places) < 2:

@@ -77,7 +77,8 @@ def unwrap_optimizer(optimizer: Any) -> Any:
 def learner_options(config: Config, receiver: Any) -> dict[str, Any]:
     """Return the optional arguments that a learner class, or its `check`, accepts."""
     options: dict[str, Any] = {
-        "deterministic": config.learners.deterministic or config.reducer.votes
+        "deterministic": config.learners.deterministic or config.reducer.votes,
+        "alone": config.learners.count == 1,
     }
     if config.reducer.sends == "weights":
         options["gradients_only"] = "reducer.sends: weights"
