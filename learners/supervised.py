@@ -23,8 +23,6 @@ from learners.components.field_memory import (
 )
 from learners.components.input_noise import noisy_samples, pink, relative_amplitude
 from learners.components.keeping import Keeping
-from learners.components.losses import RelativeError, RootMeanSquareError
-from learners.components.score_units import can_convert, convert, in_score_units
 from learners.components.segments import SegmentGradients
 from learners.context import LossContext, context_parameter
 from learners.data.inputs import VALID
@@ -35,6 +33,7 @@ from learners.networks import build_network, checked_terms, infer, on_cpu, size_
 from learners.runtime.capture import captured
 from learners.runtime.compiled import unwrap_compiled
 from learners.runtime.environment import full_float32
+from learners.supervision.applied_loss import LOSS, AppliedLoss, NetworkWithLoss
 from learners.supervision.damping import NOISE_LEVEL, draw_gain, surviving_noise
 from learners.supervision.draws import Draws, normal_like
 from learners.supervision.free_rollouts import (
@@ -45,13 +44,6 @@ from learners.supervision.free_rollouts import (
     note_batch,
     note_growth,
     range_buffer,
-)
-from learners.supervision.loss_checks import (
-    COUNTS_INVALID,
-    LossFindings,
-    loss_operations,
-    unfit_labels,
-    unreachable_target,
 )
 from learners.supervision.stored_cells import (
     cell_weights,
@@ -66,15 +58,11 @@ from workflow.data.constraints import check_settings
 from workflow.data.plugins import Call
 from workflow.data.windows.rollout import latest_frame
 from workflow.data.windows.steps import EDGES, INPUT, POSITIONS, TARGET
-from workflow.errors import ConfigError, DataError
-from workflow.scoring.score_units import Units
+from workflow.errors import ConfigError
 
 log = logging.getLogger(__name__)
 
-LOSS = "billow_loss"  # attribute of the network that holds the loss
-FINDINGS = "billow_loss_findings"  # and what is known of it
 FREE_WEIGHT = 0.5  # of the loss of a free rollout
-MEAN_ERRORS = (nn.functional.mse_loss, nn.functional.l1_loss)
 LOGITS = re.compile(r"logits|[:.]cross_?entropy|[:.]nll_?loss", re.I)
 
 
@@ -241,6 +229,10 @@ class Supervised:
             bounds=self.bounds, sums=self.sums, conserved=self.conserved, scaling=self.scaling
         )
 
+    @property
+    def _loss(self) -> AppliedLoss:
+        return AppliedLoss(self.loss, self.target, self.network.use)
+
     def unconstrained(self) -> Supervised:
         """Return the model that keeps nothing, for a caller who does so in physical units."""
         return replace(self, bounds=(), sums=(), conserved=(), cell_sizes=())
@@ -257,11 +249,13 @@ class Supervised:
     @property
     def predicts_logits(self) -> bool:
         """Whether the loss is one of torch's that take the output for logits."""
-        return self.loss is not None and self._has_torch_loss and bool(LOGITS.search(self.loss.use))
+        return (
+            self.loss is not None and self._loss.is_of_torch and bool(LOGITS.search(self.loss.use))
+        )
 
     @cached_property
     def _context_parameter(self) -> str | None:
-        return None if self.loss is None or self._has_torch_loss else context_parameter(self.loss)
+        return None if self.loss is None or self._loss.is_of_torch else context_parameter(self.loss)
 
     def _loss_keywords(
         self, arrays: Mapping[str, Tensor], *, training: bool
@@ -370,7 +364,7 @@ class Supervised:
         inputs = arrays[INPUT]
         output = self._forward(network, arrays)
         latest = latest_frame(inputs, self.input_frames, channels=output.shape[1])
-        self._check_shape(output, latest)
+        self._loss.check_shape(output, latest)
         change = change_scale(network, output) * output if self.predict_change else output - latest
         del output  # it may be large
         valid = arrays.get(INPUT + VALID)
@@ -448,7 +442,7 @@ class Supervised:
         output, valid = self.predict(network, arrays)[self.target], None
         if isinstance(arrays, Mapping):
             output, valid = self._scored(arrays, output)
-        return self._terms(
+        return self._loss.terms(
             network, *_on_seeds(arrays, output, arrays[self.target], valid), keywords
         )
 
@@ -562,7 +556,7 @@ class Supervised:
         """Return `relative_amplitude` as a function of its level."""
         first = rollout.arrays(0)
         output = infer(partial(self.predict, network, first))[TARGET].detach()
-        self._check_shape(output, first[TARGET])
+        self._loss.check_shape(output, first[TARGET])
         output, scored = self._scored(first, output)
         error = output - first[TARGET]
         change, _ = rollout.first_change()
@@ -628,9 +622,9 @@ class Supervised:
                     terms = of_change()
                 else:
                     compared = _on_seeds(now, output, target, valid)
-                    terms = self._terms(network, *compared, keywords, of_change)
+                    terms = self._loss.terms(network, *compared, keywords, of_change)
             if step + 1 < trained.stop:
-                self._check_shape(output, target)
+                self._loss.check_shape(output, target)
                 if model is not self:
                     output, _ = self._scored(now, self._corrected(now, output, latest))
                 rollout.advance(output)
@@ -665,123 +659,10 @@ class Supervised:
         """Apply the loss to the changes since the latest frame, in units of the typical one."""
         scale = change_scale(network, latest)
         predicted, true = (output - latest) / scale, (arrays[TARGET] - latest) / scale
-        if self._needs_equal_shapes(predicted, true):
-            self._check_shape(predicted, true)
+        if self._loss.needs_equal_shapes(predicted, true):
+            self._loss.check_shape(predicted, true)
         compared = _on_seeds(arrays, predicted, true, valid)
-        return self._apply_loss(network, *compared, {})
-
-    def _terms(
-        self,
-        network: nn.Module,
-        output: Tensor,
-        target: Tensor,
-        valid: Tensor | None,
-        keywords: Mapping[str, LossContext],
-        as_trained: Callable[[], dict[str, Tensor]] | None = None,
-    ) -> dict[str, Tensor]:
-        """Apply the loss. `valid` marks the cells of `target` that count; None means all."""
-        if self._needs_equal_shapes(output, target):
-            self._check_shape(output, target)
-
-        def terms_in(units: Units) -> dict[str, Tensor]:
-            guess, truth = (convert(units, self.target, tensor) for tensor in (output, target))
-            if units and valid is not None:
-                truth = truth * valid
-            contexts = {name: context.in_units(units) for name, context in keywords.items()}
-            return self._apply_loss(network, guess, truth, valid, contexts)
-
-        if self._takes_any_units(network, output, target):
-            return in_score_units(terms_in, as_trained)
-        return terms_in({})
-
-    def _takes_any_units(self, network: nn.Module, output: Tensor, target: Tensor) -> bool:
-        """Return whether the loss only compares two arrays that are in the target's units."""
-        is_comparison = output.shape == target.shape and not isinstance(network, NetworkWithLoss)
-        return is_comparison and target.is_floating_point() and can_convert(self.target, target)
-
-    def _apply_loss(
-        self,
-        network: nn.Module,
-        output: Tensor,
-        target: Tensor,
-        valid: Tensor | None,
-        keywords: Mapping[str, LossContext],
-    ) -> dict[str, Tensor]:
-        loss = getattr(network, LOSS)
-        if not hasattr(network, FINDINGS):
-            setattr(network, FINDINGS, LossFindings())
-        findings: LossFindings = getattr(network, FINDINGS)
-        checked = output if findings.is_due(output, target) and not keywords else None
-        if checked is not None:
-            is_known = self._has_torch_loss or type(loss) in (RelativeError, RootMeanSquareError)
-            report = findings.refuse if is_known else findings.warn  # others may rescale the target
-            report(unreachable_target(checked, target, self.target))
-            if self.loss is not None and self._has_torch_loss:  # before it can raise
-                report(unfit_labels(self.loss.use.rpartition(":")[2], target, self.target))
-        # A context describes all samples, so none may be left out. It has the mask instead.
-        if valid is not None and (output.shape == target.shape or not keywords):
-            output, target = self._without_invalid_cells(output, target, valid)
-            if type(loss) in (RelativeError, RootMeanSquareError):
-                return {"total": loss(output, target, valid)}
-            if self._has_mean_error(loss):
-                return {"total": loss(output, target) * (valid.numel() / valid.sum().clamp(min=1))}
-        result = loss(output, target, **keywords)
-        terms = dict(result) if isinstance(result, Mapping) else {"total": result}
-        if checked is not None and not self._has_torch_loss:
-            for operation in loss_operations(terms.get("total"), checked):
-                findings.warn(unfit_labels(operation, target, self.target))
-        if valid is not None and any(not context.knows_valid for context in keywords.values()):
-            findings.warn(COUNTS_INVALID)
-        elif valid is not None and output.shape == target.shape and not keywords:
-            terms = findings.undiluted(loss, terms, target, valid)
-        if not target.numel():  # the mean over empty samples is NaN, which signals divergence
-            return {name: term.nan_to_num(0) for name, term in terms.items()}
-        return terms
-
-    @property
-    def _has_torch_loss(self) -> bool:
-        if self.loss is None or self.loss.use.startswith("torch."):
-            return True
-        return type(self.loss.target).__module__ == nn.modules.loss.__name__
-
-    def _has_mean_error(self, loss: object) -> bool:
-        """Return whether the loss is one of torch's means that are 0 without errors."""
-        if isinstance(loss, nn.MSELoss | nn.L1Loss | nn.SmoothL1Loss | nn.HuberLoss):
-            return self._has_torch_loss and loss.reduction == "mean"
-        return loss in MEAN_ERRORS
-
-    def _needs_equal_shapes(self, output: Tensor, target: Tensor) -> bool:
-        """Return whether different shapes would be a mistake.
-
-        Torch's losses would broadcast, except over class labels. A user's loss may expect more,
-        such as mean and variance, or less, such as the interior of a grid, but not the same size in
-        another shape.
-        """
-        if output.numel() == target.numel() > 0:
-            return True
-        is_label = self.loss and not target.is_floating_point() and output.ndim > target.ndim
-        return self._has_torch_loss and not is_label
-
-    def _without_invalid_cells(
-        self, output: Tensor, target: Tensor, valid: Tensor
-    ) -> tuple[Tensor, Tensor]:
-        """Give invalid cells no error or, if the shapes differ, leave out their whole samples."""
-        if output.shape == target.shape:
-            return torch.where(valid, output, target), target
-        complete = valid.flatten(1).all(dim=1)
-        if not complete.any():
-            raise DataError(
-                f"'{self.target}' has invalid cells, which the loss can skip only if the "
-                "output has the same shape. Fill them in a transform."
-            )
-        return output[complete], target[complete]
-
-    def _check_shape(self, output: Tensor, target: Tensor) -> None:
-        if output.shape != target.shape:
-            raise ConfigError(
-                f"learners.model.network: '{self.network.use}' returned shape "
-                f"{tuple(output.shape)}, but '{self.target}' has shape {tuple(target.shape)}."
-            )
+        return self._loss.apply(network, *compared, {})
 
 
 def _with_gradient_of(
@@ -820,15 +701,3 @@ def _on_seeds(
         return output, target, valid
     seeds = (..., slice(arrays[SEEDS].shape[-1]))
     return output[seeds], target[seeds], None if valid is None else valid[seeds]
-
-
-class NetworkWithLoss(nn.Module):
-    """A network and a loss module that has parameters or buffers of its own."""
-
-    def __init__(self, network: nn.Module, loss: nn.Module) -> None:
-        super().__init__()
-        self.network = network
-        self.add_module(LOSS, loss)
-
-    def forward(self, *inputs: Tensor, **keywords: Any) -> Any:
-        return self.network(*inputs, **keywords)

@@ -192,6 +192,6 @@ def run(quick: bool = False) -> Rows:
         rows = accuracy("walls", 264, 40, "limits.steps_after_end=20")
     else:
         rows = accuracy("periodic", 320, 150) + accuracy("walls", 320, 150)
-        rows += compiled(320, 1000) + honesty(100) + disk(64, 160) + memory(128)
+        rows += compiled(320, 600) + honesty(100) + disk(64, 160) + memory(128)
     show("One large simulation", rows, 3)
     return rows

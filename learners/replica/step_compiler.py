@@ -124,7 +124,12 @@ class StepCompiler:
 
 def backend(device: torch.device) -> dict[str, Any]:
     """Return the settings of `torch.compile`, with which it draws the eager random numbers."""
-    return {"options": {"fallback_random": True, "triton.cudagraphs": device.type == "cuda"}}
+    options = {
+        "fallback_random": True,
+        "size_asserts": False,  # which cost a call for each tensor; the proof covers them
+        "triton.cudagraphs": device.type == "cuda",
+    }
+    return {"options": options}
 
 
 def _compile(device: torch.device) -> Function:

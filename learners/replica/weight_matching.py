@@ -16,7 +16,7 @@ from learners.components.field_memory import CHANNELS
 from learners.replica.state_files import SavedState
 from learners.runtime.compiled import plain_names
 from learners.state.snapshots import WEIGHTS, load_weights, weight_tensors
-from learners.supervised import LOSS, NetworkWithLoss
+from learners.supervision.applied_loss import LOSS, NetworkWithLoss
 from learners.supervision.free_rollouts import BUFFER as RANGE
 from learners.supervision.free_rollouts import SETTLED
 from workflow.data.types import Array

@@ -16,7 +16,7 @@ from learners.stages.optimizer import clip_norm, stand_ins
 from learners.stages.stage import has_separate_loss
 from learners.stages.trace import refusal
 from learners.state.snapshots import OptimizerState, lazy_weights
-from learners.supervised import LOSS
+from learners.supervision.applied_loss import LOSS
 from workflow.config.schema import StagesConfig
 from workflow.data.plugins import suggest_name
 from workflow.errors import ConfigError

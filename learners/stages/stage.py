@@ -17,7 +17,8 @@ from learners.protocols import Model
 from learners.stages import partition, threshold
 from learners.stages.heads import apply_head
 from learners.stages.trace import Call, Trace, Value, record, refusal, weights_of, without_weights
-from learners.supervised import LOSS, Supervised
+from learners.supervised import Supervised
+from learners.supervision.applied_loss import LOSS
 from workflow.averaging.pipeline import Split
 from workflow.data.types import Batch
 from workflow.monitor.diagnosis import activity

@@ -353,7 +353,7 @@ class LearnersConfig(ConfigSection):
     )
     compile: bool = Field(
         False,
-        description="[Compile](faster.md#compile-the-step) the loss and its gradient with "
+        description="[Compile](faster.md#compile-the-step) the training step with "
         "`torch.compile`, which pays in long runs.",
     )
     checkpoint_every: Steps = Field(

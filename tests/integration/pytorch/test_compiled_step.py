@@ -18,6 +18,7 @@ from learners.replica import step_compiler
 from learners.supervised import Supervised
 from tests.integration.recipe.test_training import SHORT, config_of, weights
 from tests.support.runs import small_config
+from tests.unit.learners.peers.test_block_review import OPTIMIZERS, connected, train, worker_of
 from tests.unit.learners.test_constraints import LINEAR, ROOT
 from workflow.data.abilities.patches import RIM
 from workflow.data.types import Batch
@@ -193,15 +194,65 @@ def test_batches_of_ever_new_shapes_end_the_compilation(graphs, monkeypatch):
     assert len(graphs) == 2
 
 
+def test_three_graphs_follow_the_eager_step_across_refreshes_a_cooldown_and_a_refusal(graphs):
+    def make(step, part, odd):
+        one = batch(step)
+        scale = 1e30 if odd and step == 5 else 1
+        return replace(one, arrays={**one.arrays, "target": scale * one.arrays["target"]})
+
+    model = Supervised(**RECIPE, free_rollout=45)
+    workers = [
+        worker_of(OPTIMIZERS["soap"], model=model, compile=flag, alone=True)
+        for flag in (False, True)
+    ]
+    for worker in workers:
+        worker.prepare(batch(0).arrays)
+        refused = train(connected(worker), range(9), odd="huge", make=make)
+        assert (len(refused.steps), bool(refused.objection)) == (5, True)
+        assert train(worker, range(5, 12), make=make).goes_on(7)
+    eager, compiled = workers
+    saved = compiled.state()
+    for name, array in eager.state().items():
+        if name.startswith(("weights/", "average/")):
+            np.testing.assert_allclose(saved[name], array, atol=2e-4)
+
+    train(compiled, range(12, 18), make=make)
+    unbroken = compiled.state()
+    compiled.load_state(saved)
+    train(compiled, range(12, 18), make=make)
+    np.testing.assert_equal(compiled.state(), unbroken)
+    assert (compiled.compiler.refusal, compiled.update_compiler.refusal) == ("", "")
+    assert (compiled.compiler.graphs, compiled.update_compiler.graphs, len(graphs)) == (2, 1, 3)
+
+
+def test_a_graph_with_a_wrong_update_is_never_used(monkeypatch):
+    def twice(graph, inputs):
+        return lambda *values: [graph(*values), graph(*values)][1]
+
+    monkeypatch.setattr(step_compiler, "backend", lambda device: {"backend": twice})
+    eager, compiled = (
+        worker_of(OPTIMIZERS["soap"], model=Supervised(network=small), compile=flag, alone=True)
+        for flag in (False, True)
+    )
+    for worker in (eager, compiled):
+        train(worker, range(2), make=lambda step, *_: batch(step))
+    assert "another change of arguments" in compiled.update_compiler.refusal
+    assert compiled.digest() == eager.digest()
+
+
+def small():
+    return nn.Conv1d(2, 2, 1)
+
+
 def test_votes_stay_eager(tmp_path, caplog):
     settings = "learners.compile=true", "learners.count=3", "reducer.redundancy=3"
     assert not plan(small_config(tmp_path, *settings)).config.learners.compile
     assert "the step runs eagerly, because votes" in caplog.text
 
 
-def compare_runs(folder, *, inline):
+def compare_runs(folder, count, *, inline):
     """The steps include refreshes of Soap, free rollouts and a cooldown."""
-    config, settings = config_of(folder), (*SHORT, "learners.count=2", "learners.threads=1")
+    config, settings = config_of(folder), (*SHORT, f"learners.count={count}", "learners.threads=1")
     eager = billow.run(config, *settings, out="eager", inline=True)
     settings += ("learners.compile=true",)
     whole = billow.run(config, *settings, out="whole", inline=inline)
@@ -214,8 +265,8 @@ def compare_runs(folder, *, inline):
 
 @pytest.mark.slow
 def test_a_compiled_run_follows_the_eager_one_and_resumes_exactly(tmp_path, graphs, caplog):
-    compare_runs(tmp_path, inline=True)
-    assert len(graphs) == 6  # two learners in three runs
+    compare_runs(tmp_path, 2, inline=True)
+    assert len(graphs) == 12  # of the loss and the free rollout, for two learners in three runs
     assert "eagerly" not in caplog.text
 
 
@@ -224,9 +275,10 @@ def warnings_of(run):
 
 
 @pytest.mark.release
-def test_so_does_one_with_generated_kernels_on_ray(tmp_path, monkeypatch):
+@pytest.mark.parametrize("count", [1, 2])
+def test_so_does_one_with_generated_kernels_on_ray(tmp_path, monkeypatch, count):
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path / "kernels"))
-    assert "eagerly" not in warnings_of(compare_runs(tmp_path, inline=False))
+    assert "eagerly" not in warnings_of(compare_runs(tmp_path, count, inline=False))
     assert any((tmp_path / "kernels").rglob("*.so"))
 
 
