@@ -200,7 +200,8 @@ def test_three_graphs_follow_the_eager_step_across_refreshes_a_cooldown_and_a_re
         scale = 1e30 if odd and step == 5 else 1
         return replace(one, arrays={**one.arrays, "target": scale * one.arrays["target"]})
 
-    model = Supervised(**RECIPE, free_rollout=45)
+    # With `conserved`, one bias would follow only the rounding of its gradient.
+    model = Supervised(**RECIPE | {"conserved": ()}, free_rollout=45)
     workers = [
         worker_of(OPTIMIZERS["soap"], model=model, compile=flag, alone=True)
         for flag in (False, True)
@@ -214,7 +215,7 @@ def test_three_graphs_follow_the_eager_step_across_refreshes_a_cooldown_and_a_re
     saved = compiled.state()
     for name, array in eager.state().items():
         if name.startswith(("weights/", "average/")):
-            np.testing.assert_allclose(saved[name], array, atol=2e-4)
+            np.testing.assert_allclose(saved[name], array, atol=2e-5)
 
     train(compiled, range(12, 18), make=make)
     unbroken = compiled.state()
