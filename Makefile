@@ -56,6 +56,7 @@ bench: .venv/installed-test
 
 .venv/installed-test: pyproject.toml .venv/installed
 	$(INSTALL) --editable '.[test]'
+	$(INSTALL) --no-deps --upgrade --target .venv/adios2-2.12 'adios2==2.12.*'
 	touch $@
 
 .venv/installed-docs: pyproject.toml .venv/installed

@@ -35,11 +35,11 @@ from learners.replay_policies import Uniform
 from workflow.data.abilities.context_arrays import context_of, is_context, with_parameters
 from workflow.data.abilities.patches import PLACE, is_part, place_array
 from workflow.data.abilities.ragged import SHAPES, is_ragged, split
-from workflow.data.abilities.transform_abilities import DefersCuts, Sampler, supports
+from workflow.data.abilities.transform_abilities import Sampler, supports
 from workflow.data.arrays import stored
 from workflow.data.arrays.stored import LOST
 from workflow.data.protocols import BatchLoss, Normaliser
-from workflow.data.recipes import BatchRecipe, RawSamples
+from workflow.data.recipes import BatchRecipe, DefersCuts, RawSamples
 from workflow.data.types import Array, Batch, Key, Sample
 from workflow.data.windows.steps import EDGES
 from workflow.errors import CheckpointError, ConfigError, DataError, PayloadLost

@@ -2,11 +2,12 @@
 
     BillowError
     ├── ConfigError (ValueError)    invalid config or command line; nothing was started
+    │   └── OtherGeneration         a stream's writer has an ADIOS2 that cannot talk to this one
     ├── DataError (ValueError)      missing or malformed data
     │   └── IterationSkipped        one iteration of a file is unusable; reading can continue
     ├── StreamError
     │   ├── StreamBroken            the peer disappeared without closing the stream
-    │   │   └── StaleContact        nothing listens at the address in a contact file
+    │   │   └── StaleContact        the writer is no longer at the address in its contact
     │   └── StreamTimeout           the peer did not connect or respond in time
     ├── NodeLost                    an actor died or was killed
     │   ├── Unresponsive            it was killed because it did not answer a call
@@ -79,11 +80,11 @@ class StreamBroken(StreamError):
 
 
 class StaleContact(StreamBroken):
-    """Nothing listens at the address of a contact, which must therefore not be opened again.
+    """The writer of a contact is no longer at its address."""
 
-    A reader sends the contact's memory address to whichever SST process has taken that port since,
-    and ADIOS2 2.12.1 crashes there.
-    """
+
+class OtherGeneration(ConfigError):
+    """A stream's writer has a version of ADIOS2 that cannot talk to the reader's."""
 
 
 class StreamTimeout(StreamError):

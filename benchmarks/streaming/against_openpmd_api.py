@@ -76,7 +76,6 @@ class Told:
     dt_s: float
     components: dict[str, Component]  # by path, as in a Frame
     patches: dict[str, dict[str, Array]] = field(default_factory=dict)  # species -> column
-    hosts: dict[int, str] = field(default_factory=dict)
 
 
 # ---------------------------------------------------------------- as openPMD-api reads it
@@ -111,14 +110,12 @@ def _told(series: Any, iteration: Any) -> Told:
         for kind, species in iteration.particles.items()
         if "numParticles" in species.particle_patches
     }
-    hosts = series.get_rank_table(collective=False) if series.has_rank_table_read else {}
     series.flush()
     return Told(
         time_s=iteration.time * iteration.time_unit_SI,
         dt_s=iteration.dt * iteration.time_unit_SI,
         components={p: _component(r, c, np.array(a)) for p, r, c, a in found},
         patches={k: {n: np.array(a) for n, a in of.items()} for k, of in patches.items()},
-        hosts=hosts,
     )
 
 

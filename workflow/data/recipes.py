@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import accumulate
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
@@ -148,6 +148,13 @@ class RawSamples:
     def scale(self, name: str) -> Scale | None:
         """Return an array's scale, if it is normalised by channel as (values - mean) / std."""
         return channel_scale(self.normaliser, name, self.arrays[name].shape, self.moments)
+
+
+class DefersCuts(Protocol):
+    def raw_samples(
+        self, raw: Mapping[str, Array], moments: Mapping[str, Array], rng: np.random.Generator
+    ) -> RawSamples:
+        """Like calling this `Sampler`, but leave the cutting and normalising to the learner."""
 
 
 def _cells_per_channel(out: Array, scale: Scale) -> int:

@@ -28,7 +28,7 @@ from workflow.data.types import Array, StreamState
 from workflow.data.windows.steps import TARGET
 from workflow.data.windows.trajectories import Spacing
 from workflow.driver import ensembles, summary
-from workflow.driver.checkpoints import resume
+from workflow.driver.checkpoints import missed_outputs, resume
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.snapshot import SnapshotWriter
 from workflow.driver.factory import ActorFactory, group_shards, stores_frames
@@ -80,7 +80,7 @@ from workflow.training.validation.validator import Validator
 log = logging.getLogger(__name__)
 
 DROPS_FROM = 20  # boxes to receive before limits.max_dropped applies
-LEAVE_S = 5.0  # timeout for transform actors to disconnect
+LEAVE_S = 5.0  # timeout for transform actors to finish their outputs, and again to disconnect
 STATIC_HINT = " If a field is static and written only once, list it in NextStep's 'given'."
 
 
@@ -593,12 +593,11 @@ class BaseRun(ABC):
         self.supervisor.watch()
         self.departure.turn(self.ingest.contact)
         begun = self.ingest.in_flight.begun
-        ways = {"": self.ingest.contact} | self.ingest.stream_join.contacts()
         for name, recorder in self.recorders.items():
-            recorder.watch(self.source, ways[name], begun=begun)
+            recorder.watch(self.source, self.ingest.contacts()[name], begun=begun)
         if begun and self._saved is not None:
             if resume.is_external_live_stream(self.plan) or self.supervisor.file_was_replaced:
-                resume.count_missed_iterations(self.data_path.driver, self.ingest.in_flight)
+                missed_outputs.forget_repeated(self.ledger.entries, self.ingest.in_flight)
             self._saved = None  # free its copy of the replay buffers
         if not self._knows_records and (records := self.ingest.in_flight.records):
             self._knows_records = True
@@ -698,10 +697,14 @@ class BaseRun(ABC):
     # ------------------------------------------------------------ the end
 
     def _stop_reading(self) -> None:
+        # A resume could not read again what the readers have taken from such a stream.
+        keeps_all = self._stopping_signal() and resume.is_external_live_stream(self.plan)
+        if keeps_all:
+            self.ingest.finish_reading(LEAVE_S)
         self._leave_stream(self.executor)
-        if self._stopping_signal() and resume.is_external_live_stream(self.plan):
+        if keeps_all:
             self.ingest.in_flight.hold_out_last()
-            self.feed.insert_all(self.ingest.ready)  # a resume could not read them again
+            self.feed.insert_all(self.ingest.ready)
 
     def _leave_stream(self, executor: Executor | None) -> None:
         """Disconnect all readers, which unblocks a writer that is waiting for them."""

@@ -111,6 +111,11 @@ def _to_format_15(stored: _Stored) -> None:
     stored.arrays["held_out/new_outputs"] = np.array([scored["newest"], due_step], np.int64)
 
 
+def _to_format_16(stored: _Stored) -> None:
+    """The position in a live stream was known only by its iteration."""
+    stored.plain["bookmarks"] = {}
+
+
 STEPS: Mapping[int, Callable[[_Stored], None]] = {
     2: _to_format_2,
     3: _to_format_3,
@@ -122,4 +127,5 @@ STEPS: Mapping[int, Callable[[_Stored], None]] = {
     12: _to_format_12,
     14: _to_format_14,
     15: _to_format_15,
+    16: _to_format_16,
 }

@@ -119,9 +119,9 @@ class RecorderProcess(_EpochProcess):
         self._partner = partner
         self.kind = f"recorder-{partner}" if partner else "recorder"
 
-    def start(self, epoch: int, stream: str) -> None:
-        """Start or restart the recorder."""
+    def start(self, epoch: int, stream: str, wanted: int | None) -> None:
+        """Start or restart the recorder; see `Contact.wanted`."""
         self.epoch = epoch
-        self._start(
-            "workflow.driver.source.recorder_main", ["--stream", stream, "--partner", self._partner]
-        )
+        arguments = ["--stream", stream, "--secondary", self._partner]
+        arguments += [] if wanted is None else ["--wanted", str(wanted)]
+        self._start("workflow.driver.source.recorder_main", arguments)

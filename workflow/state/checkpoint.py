@@ -55,7 +55,7 @@ log = logging.getLogger(__name__)
 
 FACTS, FOLDER = "checkpoint.json", "checkpoints"
 # Earlier formats are in `workflow.migrations` and docs/development/formats.md.
-FORMAT = 15
+FORMAT = 16
 CHECKSUM, DIVERGED, BEST = "checksum", "diverged", "best"  # keys of checkpoint.json
 WORSENED = "worsened"  # key of checkpoint.json: its loss is well above the initial one
 INCOMPLETE = "incomplete"  # key of checkpoint.json: why there is no state to resume from

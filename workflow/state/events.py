@@ -127,7 +127,6 @@ EVENTS = {
     "stages/routes": "The stages that form each of the `pipelines`.",
     "stages/split": "The `layers` and the `parameters` of each stage.",
     "stream/bytes": "The size of an output, and how much of it was read, in `terms`.",
-    "stream/gap": "So many outputs of a live stream passed before a resume.",
     "stream/iteration": "An output with so many boxes has arrived.",
     "stream/regime": "An output with so many boxes is held out after all, for its new regime.",
     "stream/no_first_iteration": "The first output is overdue.",

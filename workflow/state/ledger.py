@@ -49,6 +49,8 @@ from workflow.state.ledger_entries import format_bytes as format_bytes
 
 # Checkpoints store this text as a key of `Ledger.unnumbered`, so it must not change.
 PASSED_OVER = "its queue dropped it, or no reader was there"
+# Likewise. It marks a stream of which an unknown number of outputs may be missing.
+UNCOUNTED = "written while the run was stopped, by a writer that does not count its outputs"
 
 COLUMNS = 7  # of an entry that is not packed: stream, iteration, box, flags, drawn, replayed, ends
 LEAST_IN_USE = 2048  # see `Ledger`
@@ -70,6 +72,7 @@ class Balance:
     reasons: Mapping[str, int]  # "lost: transform-1: its process died" -> boxes
     open: tuple[str, ...]  # descriptions of discrepancies; empty if the ledger balances
     unsaved: int = 0  # boxes that left replay in a crash, as no checkpoint had room for them
+    is_complete: bool = True  # False if further boxes may have been produced and lost
 
     @property
     def closed(self) -> bool:
@@ -84,6 +87,7 @@ class Balance:
             "replayed": self.replayed,
             **self.fates,
             **({"unsaved": self.unsaved} if self.unsaved else {}),
+            **({} if self.is_complete else {"uncounted": UNCOUNTED}),
             "reasons": dict(self.reasons),
             "open": list(self.open),
         }
@@ -317,6 +321,7 @@ class Ledger:
             reasons=dict(reasons),
             open=tuple(wrong),
             unsaved=self.unsaved,
+            is_complete=not any(why == UNCOUNTED for *_, why in self.unnumbered),
         )
 
 

@@ -18,7 +18,7 @@ from learners.replay import Shard
 from tests.support.programs.interrupted_run import strike
 from tests.support.runs import SMALL, run_in
 from workflow.commands.cli.app import main
-from workflow.driver.checkpoints.resume import WENT_BY, find, prepare_folder
+from workflow.driver.checkpoints.resume import find, prepare_folder
 from workflow.errors import DataError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import Journal, read_journal
@@ -206,7 +206,7 @@ def test_a_stage_that_remembers_iterations_and_replay_that_remembers_losses_go_o
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_a_live_stream_goes_on_with_what_comes_and_the_gap_is_counted(tmp_path):
+def test_a_live_stream_goes_on_with_what_comes_and_the_gap_is_unknown(tmp_path):
     """The simulation computes on, whoever reads: 2 boxes every second step."""
     config, folder = tmp_path / "small.yaml", tmp_path / "run"
     config.write_text(SMALL)
@@ -225,16 +225,10 @@ def test_a_live_stream_goes_on_with_what_comes_and_the_gap_is_counted(tmp_path):
         simulation.wait()
     assert (first.summary["training_steps"], second["training_steps"]) == (20, 40)
     assert second["ledger_closed"], second["ledger"]["open"]
-    (gap,) = (e for e in read_journal(folder) if e["event"] == "stream/gap")
-    assert gap["value"] == (gap["first"] - gap["last"]) // 2 - 1 > 0
-    assert second["ledger"]["reasons"][f"lost: run: {WENT_BY}"] == 2 * gap["value"]
+    assert second["ledger"]["uncounted"]  # only a `Writer` numbers its outputs
     seen = [e for e in read_journal(folder, undone=True) if e["event"] == "stream/iteration"]
-    assert [e["stream"] for e in seen if e["step"] in (gap["last"], gap["first"])] == [
-        "khi",
-        "khi#2",
-    ]
-    newest = max(e["step"] for e in seen)
-    assert second["frames_produced"] == newest - 10 + 2  # every box from the first one on
+    assert {e["stream"] for e in seen} == {"khi", "khi#2"}
+    assert second["frames_produced"] <= 2 * len(seen) + 4  # a reader may have seen one more
 
 
 @pytest.mark.medium

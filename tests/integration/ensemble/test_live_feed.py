@@ -12,6 +12,7 @@ from workflow.data.types import StreamState
 from workflow.errors import NodeLost
 from workflow.ingest.ensemble import live_feed
 from workflow.ingest.ensemble.idle_helpers import close_idle_helpers
+from workflow.streams.sst import generations
 from workflow.streams.status import OVER
 from workflow.system.processes import python_environment
 
@@ -57,7 +58,7 @@ def starting(tmp_path, helpers, monkeypatch):
     (tmp_path / "numpy.py").write_text("import time; time.sleep(60)")
     environment = python_environment()
     environment["PYTHONPATH"] = f"{tmp_path}{os.pathsep}{environment.get('PYTHONPATH', '')}"
-    monkeypatch.setattr(live_feed, "python_environment", lambda: environment)
+    monkeypatch.setattr(generations, "python_environment", lambda: environment)
     monkeypatch.setattr(live_feed, "GRACE_S", 0)
     with closing(live_feed.LiveFeed(tmp_path / "a.sst", name="a", deadline_s=0)) as feed:
         yield feed

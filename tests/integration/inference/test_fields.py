@@ -33,6 +33,7 @@ from workflow.commands.inference.pool import ActorPool
 from workflow.commands.inference.run import Summary
 from workflow.commands.inference.source import IterationQueue, Source
 from workflow.data.arrays import stored
+from workflow.ingest.local.offline import Iteration
 from workflow.state.checkpoint import list_checkpoints
 from workflow.system.processes import python_environment
 
@@ -433,3 +434,14 @@ def test_windows_that_share_large_frames_give_the_results_of_copies(tmp_path, mo
         for score in ("novelty", "anomaly"):
             np.testing.assert_allclose(ours.pop(score), theirs.pop(score), rtol=1e-5)
         np.testing.assert_equal(ours, theirs)
+
+
+def test_a_burst_counts_as_one_output_of_the_queue():
+    def bursts():
+        for number in range(96):
+            yield Iteration(number, 0.0, [], [], has_followers=number % 32 < 31)
+
+    queue = IterationQueue(bursts(), size=8, lossless=False)
+    wait_until(lambda: queue._ended)
+    works = [queue.take() for _ in range(96)]
+    assert not any(work.behind or work.dropped for work in works)

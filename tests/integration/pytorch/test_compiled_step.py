@@ -200,8 +200,8 @@ def test_three_graphs_follow_the_eager_step_across_refreshes_a_cooldown_and_a_re
         scale = 1e30 if odd and step == 5 else 1
         return replace(one, arrays={**one.arrays, "target": scale * one.arrays["target"]})
 
-    # With `conserved`, one bias would follow only the rounding of its gradient.
-    model = Supervised(**RECIPE | {"conserved": ()}, free_rollout=45)
+    # Rounding would decide the eigenbases of larger matrices, and with `conserved` the bias.
+    model = Supervised(**RECIPE | {"network": small, "conserved": ()}, free_rollout=45)
     workers = [
         worker_of(OPTIMIZERS["soap"], model=model, compile=flag, alone=True)
         for flag in (False, True)

@@ -234,7 +234,7 @@ def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_
     with start_solver(400, pause_s):
         expect_resume()
         for last in (70, 71, 150, 340, 360, None):  # at the later ones, it is closing
-            contact = replace(read_contact("u.sst")[0], after=max(received, default=None))
+            contact = replace(read_contact("u.sst")[0], wanted=len(received))
             with connect(contact=contact) as reader:
                 for frame, stats in outputs_of(reader):
                     received.append(frame.arrays["u"][0])
@@ -246,7 +246,7 @@ def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_
 
 def test_a_reader_that_replaces_another_in_mid_repetition_gets_each_output_once():
     def after(iteration):
-        return connect(f"after-{iteration}", contact=replace(contact, after=iteration))
+        return connect(f"after-{iteration}", contact=replace(contact, wanted=iteration + 1))
 
     def read_rest():
         with after(100) as third:
@@ -289,7 +289,7 @@ def test_a_reader_that_joins_another_makes_it_get_no_output_twice():
         received = []
         reading = in_thread(lambda: received.extend(f.iteration for f, _ in outputs_of(first)))
         kit.wait_for(lambda: len(received) > 20, "some outputs")
-        with connect("b", contact=replace(read_contact("u.sst")[0], after=0)) as second:
+        with connect("b", contact=replace(read_contact("u.sst")[0], wanted=1)) as second:
             later = [frame.iteration for frame, _ in outputs_of(second)]
         reading.join()
     assert received == list(range(OUTPUTS))

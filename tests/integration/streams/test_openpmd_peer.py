@@ -29,7 +29,7 @@ def components(record, path):
 
 
 def told_by_peer(path, *, number=None, sst=False):
-    """All that openPMD-api reads: {iteration: (time_s, dt_s, {path: facts}, hosts, patches)}."""
+    """All that openPMD-api reads: {iteration: (time_s, dt_s, {path: facts}, patches)}."""
     settings = {"defer_iteration_parsing": True, "adios2": {"engine": {"parameters": {}}}}
     if sst:
         settings["adios2"]["engine"]["parameters"] = {"OpenTimeoutSecs": str(int(kit.PATIENCE_S))}
@@ -46,7 +46,6 @@ def told_by_peer(path, *, number=None, sst=False):
                     empty = component.shape == [0]
                     chunk = np.zeros(0, component.dtype) if empty else component.load_chunk()
                     waiting[c] = (chunk, component, record)
-        hosts = series.get_rank_table(collective=False)
         time_s = iteration.time * iteration.time_unit_SI
         dt_s = iteration.dt * iteration.time_unit_SI
         series.flush()
@@ -73,7 +72,7 @@ def told_by_peer(path, *, number=None, sst=False):
         }
         series.flush()
         patches = {k: {c: np.array(v) for c, v in of.items()} for k, of in patches.items()}
-        told[iteration.iteration_index] = (time_s, dt_s, said, hosts, patches)
+        told[iteration.iteration_index] = (time_s, dt_s, said, patches)
         iteration.close()
     return told
 
@@ -198,11 +197,10 @@ def test_openpmd_api_reads_what_we_write(tmp_path, engine, encoding):
     assert process.wait(kit.PATIENCE_S) == 0
     assert list(told) == list(kit.ITERATIONS)
     series = kit.series()
-    for number, (time_s, dt_s, said, hosts, patches) in told.items():
+    for number, (time_s, dt_s, said, patches) in told.items():
         wanted = kit.frames(number)
         assert time_s == wanted[0].time_s
         assert dt_s == wanted[0].dt_s
-        assert hosts == {i: b.host for i, b in enumerate(kit.BOXES)}
         kinds = {n.split("/")[0] for f in wanted for n in f.arrays} - series.meshes
         constants = {n for n in series.constants if n.split("/")[0] in kinds}
         assert set(said) == set(wanted[0].arrays) | constants

@@ -19,7 +19,7 @@ from workflow.data.types import Hosting
 C = 299_792_458.0
 
 BOOKKEEPING = {
-    "/rankTable": "host of each box, for readers on the same host; openPMD-api's name for it",
+    "__billow_hosts": "host of each box, for readers on the same host",
     ".*_json": "twin of a list of texts, which SST loses with its default marshalling",
     "__openPMD_internal/useModifiableAttributes": "openPMD-api's mark of changing attributes",
 }

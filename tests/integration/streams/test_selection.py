@@ -17,7 +17,7 @@ from workflow.data.types import StreamState
 from workflow.errors import StreamBroken
 from workflow.ingest.actors.transform_actor import TransformActor
 from workflow.ingest.messages import TransformRequest
-from workflow.streams.sst.tuning import open_sockets
+from workflow.system.sockets import open_sockets
 
 start = test_sst.start  # a fixture
 

@@ -19,7 +19,7 @@ from workflow.streams.adios import connect
 from workflow.streams.adios.engine import sst_parameters
 from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.presence import WriterState
-from workflow.streams.sst.routes import is_refused
+from workflow.streams.sst.routes import is_stale
 
 ROOT = Path(__file__).parents[3]
 
@@ -171,12 +171,12 @@ def test_asking_whether_a_writer_listens_does_not_harm_it(tmp_path, start):
     path = tmp_path / "s"
     writer = start("endless", "sst", path)
     contact = kit.wait_for(lambda: read_contact(path)[0], "contact file")
-    assert not any(is_refused(contact.text) for _ in range(5))
+    assert not any(is_stale(contact.text) for _ in range(5))
     reader = streams.open_reader("sst", path, name="a")
     writer.next()
     assert arrival_of(reader).iteration == 0
     writer.kill()
-    assert is_refused(contact.text)
+    assert is_stale(contact.text)
     reader.close()
 
 

@@ -15,7 +15,6 @@ from workflow.streams.sst.contact import (
     contact_problem,
     private_contact_file,
     read_contact,
-    version_mismatch,
 )
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
 
@@ -132,7 +131,6 @@ def test_a_contact_file_that_may_not_be_read_says_so(put, tmp_path):
     [
         ({"state": "closed", "pid": 1}, "closed"),
         ({"state": "abandoned", "pid": 1}, "lost"),
-        ({"adios2": "2.10.2.100774"}, "ADIOS2 2.10.2.100774, this side"),
     ],
 )
 def test_a_writer_that_is_known_not_to_answer_is_not_called(put, facts, said):
@@ -175,11 +173,6 @@ def test_a_writer_that_ends_right_after_its_goodbye_is_never_taken_for_lost(tmp_
             seen.add(note.life())
         os.waitpid(child, 0)
         assert WriterState.LOST not in seen, n
-
-
-@pytest.mark.parametrize("version", ["", "unknown", "2.11.0.1014", "2.12.1"])
-def test_versions_that_talk_or_are_not_known_are_no_reason_to_refuse(version):
-    assert not version_mismatch(version, "2.12.1")
 
 
 def test_the_private_copy_is_gone_after_the_open():

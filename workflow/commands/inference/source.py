@@ -100,7 +100,7 @@ class IterationQueue:
 
     With more than half of `size` iterations waiting, work is marked `behind`. A full queue blocks
     the source until such work has been completed. Only then does it overflow, which drops all
-    iterations but the newest. A `lossless` queue only ever blocks.
+    iterations but the newest. A `lossless` queue only ever blocks. A burst counts as one iteration.
     """
 
     def __init__(self, items: Generator[Iteration | None], *, size: int, lossless: bool) -> None:
@@ -131,12 +131,15 @@ class IterationQueue:
     def _put(self, item: Iteration) -> None:
         with self._changed:
             self._changed.wait_for(
-                lambda: len(self._waiting) < self._size or self._may_drop or self._closed
+                lambda: self._length() < self._size or self._may_drop or self._closed
             )
-            if len(self._waiting) == self._size:
+            while self._length() == self._size:
                 self._evicted.append(self._waiting.popleft().number)
             self._waiting.append(item)
             self._changed.notify_all()
+
+    def _length(self) -> int:
+        return sum(not item.has_followers for item in self._waiting)
 
     def take(self) -> Work | None:
         """Mark the previous work as completed and return the next, or None after a short wait."""
@@ -144,10 +147,11 @@ class IterationQueue:
             if not self._changed.wait_for(lambda: self._waiting, WAIT_S):
                 self._behind = self._may_drop = False
                 return None
-            backlog = sum(not item.delayed for item in self._waiting)
+            backlog = sum(not (item.delayed or item.has_followers) for item in self._waiting)
             behind = not self._lossless and (backlog > self._size / 2 or bool(self._evicted))
             self._behind, self._may_drop = behind, behind and self._behind
-            context = [self._waiting.popleft() for _ in range(self._size - 1) if self._evicted]
+            older = len(self._waiting) - 1 if self._evicted else 0
+            context = [self._waiting.popleft() for _ in range(older)]
             dropped, self._evicted = self._evicted + [item.number for item in context], []
             self._changed.notify_all()
             return Work(

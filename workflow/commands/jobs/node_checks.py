@@ -9,6 +9,7 @@ import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, cast
 
@@ -66,7 +67,7 @@ class NodeProbe:
     def read(self, contact: Contact, host: str) -> str:
         with tempfile.TemporaryDirectory(prefix="billow-doctor-") as folder:
             if not Path(contact.path).parent.is_dir():  # the check of the run folder reports that
-                contact = Contact(path=f"{folder}/doctor.sst", text=contact.text)
+                contact = replace(contact, path=f"{folder}/doctor.sst", mark=())
             self_test.read_stream(contact)
         return f"received {self_test.STEPS} outputs from {host}"
 

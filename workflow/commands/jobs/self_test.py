@@ -8,6 +8,7 @@ import sys
 import tempfile
 import time
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -18,6 +19,7 @@ from workflow.driver.folder import PACKAGES, _version
 from workflow.errors import ConfigError
 from workflow.streams.backpressure import Backpressure
 from workflow.streams.sst.contact import Contact, read_contact
+from workflow.streams.sst.presence import adios_version
 from workflow.system.files import nearest_existing
 from workflow.system.process.parent_death import Lifeline, exit_with_parent
 from workflow.system.process.spawn import spawn
@@ -77,7 +79,7 @@ class ProbeWriter:
             if time.monotonic() > until:
                 raise TimeoutError(f"The writer did not start within {DEADLINE_S:g} s.")
             time.sleep(0.02)
-        return found
+        return replace(found, version=adios_version())
 
     def close(self) -> None:
         """End the writer and remove its files."""

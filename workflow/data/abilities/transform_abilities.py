@@ -21,7 +21,6 @@ from workflow.data.types import Array, Box, Dropped, Frame
 if TYPE_CHECKING:
     from workflow.data.contract import ArrayMeaning, DataContract
     from workflow.data.plugins import Call
-    from workflow.data.recipes import RawSamples
     from workflow.data.windows import TimeWindows
 
 Shape = tuple[int | None, ...] | None  # see `Transform.makes`
@@ -118,13 +117,6 @@ class RepeatsArrays(Transform, Protocol):
 class SamplesBatches(Transform, Protocol):
     def batch_sampler(self, model: object, normaliser: Normaliser | None) -> Sampler | None:
         """Return what replay builds batches with, if they hold only a part of each sample."""
-
-
-class DefersCuts(Protocol):
-    def raw_samples(
-        self, raw: Mapping[str, Array], moments: Mapping[str, Array], rng: np.random.Generator
-    ) -> RawSamples:
-        """Like calling this `Sampler`, but leave the cutting and normalising to the learner."""
 
 
 class RedrawsEvenly(Transform, Protocol):

@@ -2,8 +2,8 @@
 
 A producer started by the run recomputes from its seed, and a file is read from the beginning. In
 both cases the iterations that the checkpoint covers are skipped. An external live stream continues
-as a new restart generation, and what it sent after the checkpoint is counted as lost. So does a
-file that turns out to have been replaced.
+as a new restart generation. So does a file that turns out to have been replaced. For what such a
+source has written since the checkpoint, see `missed_outputs`.
 
 An incomplete checkpoint supplies the weights, and the last complete one the rest. One whose frames
 were not saved also has its source read again, if that is possible. See `catch_up`.
@@ -20,7 +20,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +31,7 @@ from workflow.data.contract import DataContract
 from workflow.data.protocols import Normaliser
 from workflow.data.recipes import BatchRecipe, RawSamples
 from workflow.data.types import Array, Batch, Key
-from workflow.driver.checkpoints import curriculum
+from workflow.driver.checkpoints import curriculum, missed_outputs
 from workflow.driver.checkpoints.data_path import DataPath
 from workflow.driver.checkpoints.shard_io import ShardIO
 from workflow.driver.folder import make_run_folder
@@ -43,7 +42,6 @@ from workflow.errors import CheckpointError, ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.ensemble.checks import design_settings
 from workflow.ingest.holding_out import HeldOutSelector
-from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.reconcile import stream_generation as stream_generation
 from workflow.migrations.metadata import former_defaults
 from workflow.monitor import snapshot_folder
@@ -69,10 +67,10 @@ from workflow.state.checkpoint import (
 from workflow.state.frame_files import LostSource
 from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
-from workflow.state.ledger_entries import LedgerEntries
 from workflow.state.liveness import SUMMARY, confirmed_status
 from workflow.streams.files.queue import last_written_ns
 from workflow.streams.files.series import is_series, resolve_source
+from workflow.streams.sst.step_range import Bookmark, StepRange
 from workflow.system.commands import billow_command
 from workflow.system.credentials import protect_credentials
 from workflow.system.prefixes import under, with_prefixes
@@ -91,9 +89,7 @@ FREE = (  # keys of `replay` that may change
     "memory_mb",
     "prefetch",
 )
-FORGOTTEN = "arrived after the last checkpoint of the interrupted run"
 UNSAVED = "its frames were not saved, because of replay.checkpoint_budget"
-WENT_BY = "sent while no run was reading the stream"
 NO_TOTALS = {"wall_s": 0.0, "restarts": 0, "damaged_frames": 0, "stage_s": {}}
 SAMPLES = ("replay/", "batches/", "held_out/data/")  # prefixes of a checkpoint's arrays
 
@@ -138,19 +134,30 @@ class LoadedCheckpoint:
         position = self.rest.plain["position"]
         return stream_generation(position["stream"]), position["after"]
 
+    @property
+    def bookmarks(self) -> dict[str, Bookmark]:
+        """See `IngestCoordinator.bookmarks`."""
+        return {name: Bookmark(*one) for name, one in self.rest.plain["bookmarks"].items()}
+
     def includes(self, key: Key) -> bool:
         """Return whether a box of the stored ledger had reached replay, or was only read ahead."""
         position = self.rest.plain["position"]
-        if key.stream == position["stream"] and "ahead" in position:
+        if self._lists_ahead(key.stream):
             return key.iteration not in position["ahead"]
         return stream_position(key) <= self.position
 
     def includes_all(self, stream: str, first: int, last: int) -> bool:
         """Return whether `includes` holds for all boxes of the iterations `first` to `last`."""
         position = self.rest.plain["position"]
-        if stream == position["stream"] and "ahead" in position:
+        if self._lists_ahead(stream):
             return not any(first <= iteration <= last for iteration in position["ahead"])
         return (stream_generation(stream), last) <= self.position
+
+    def _lists_ahead(self, stream: str) -> bool:
+        """A `Writer` repeats all outputs from its bookmark on, also those that were dropped."""
+        plain = self.rest.plain
+        is_listed = stream == plain["position"]["stream"] and "ahead" in plain["position"]
+        return is_listed and "" not in plain["bookmarks"]
 
 
 def find(place: Path) -> LoadedCheckpoint:
@@ -187,7 +194,8 @@ def before_any_data(stream: str) -> ResumeState:
         "read_s": 0,
         "compute_s": 0,
     }
-    return ResumeState(plain={"position": position, "journal": 0, "unnumbered": [], **NO_TOTALS})
+    plain = {"position": position, "bookmarks": {}, "journal": 0, "unnumbered": []}
+    return ResumeState(plain=plain | NO_TOTALS)
 
 
 def prepare_folder(saved: LoadedCheckpoint, out: Path | None, *, driver_dead: bool = False) -> Path:
@@ -505,9 +513,8 @@ def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generat
     """
     arrays = saved.rest.arrays
     if not arrays:
-        if is_external_live_stream(plan):
-            drop_unfinished_boxes(data.driver, saved)
         data.ingest.in_flight.resume(saved.rest.plain["position"], history=0)
+        _go_on_with_live_stream(data, plan, saved)
         return 0
     if saved.unfit_samples:
         arrays = {name: a for name, a in arrays.items() if not name.startswith(SAMPLES)}
@@ -523,17 +530,30 @@ def restore_data(data: DataPath, plan: Plan, saved: LoadedCheckpoint, *, generat
         if stream_generation(stream) < generation:  # the others are read and counted again
             data.driver.ledger.unnumbered[stream, BoxOutcome(fate), why] = boxes
     data.driver.ledger.bytes -= ByteCounts(**position["bytes_ahead"])
-    if is_external_live_stream(plan):
-        drop_unfinished_boxes(data.driver, saved, ahead)
     if not saved.unfit_samples:
         _restore_samples(data, plan, saved)
     data.training.load_state(plain["training"])
     data.ingest.in_flight.resume(position, history=chains.history_length(plan.chain))
     data.ingest.in_flight.load_ordered_state(saved.rest.arrays)
+    _go_on_with_live_stream(data, plan, saved, ahead)
     if saved.unfit_samples:
         _start_without_samples(data, saved, is_live=is_external_live_stream(plan))
     data.validator.resume_at(data.training.steps)
     return 0 if saved.unfit_samples else _discard_damaged(data, saved, shards=plan.config.parts)
+
+
+def _go_on_with_live_stream(
+    data: DataPath, plan: Plan, saved: LoadedCheckpoint, ahead: Iterable[Key] = ()
+) -> None:
+    if not is_external_live_stream(plan):
+        return
+    data.ingest.resume_at(saved.bookmarks)
+    order = data.ingest.in_flight.order
+    if "" in saved.bookmarks:
+        order.count_since(StepRange(str(plan.config.source.contact)).openings())
+    else:
+        missed_outputs.count_from_journal(data.driver, saved.rest.plain, saved.includes, ahead)
+        order.counts_before_join = data.driver.ledger.balance().is_complete
 
 
 def _restore_samples(data: DataPath, plan: Plan, saved: LoadedCheckpoint) -> None:
@@ -606,33 +626,6 @@ def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
     }
 
 
-def drop_unfinished_boxes(
-    driver: DriverContext, saved: LoadedCheckpoint, ahead: Iterable[Key] = ()
-) -> None:
-    """Count as lost the boxes of a live stream that were seen but are not in the checkpoint.
-
-    These are the boxes `ahead` of it, which its ledger has, and those that only the journal has.
-    """
-    keys = set(ahead)
-    position = saved.rest.plain["position"]
-    unseen = {(position["stream"], iteration) for iteration in position.get("ahead", ())}
-    for at, event in events_reversed(driver.journal.path, ["stream/iteration", "frame/dropped"]):
-        assigned = event["event"] == "stream/iteration"  # a drop may be logged before that
-        boxes = (
-            [box for some in event["deal"].values() for box in some] if assigned else event["boxes"]
-        )
-        keys.update(Key(event["stream"], event["step"], box) for box in boxes)
-        if assigned:
-            covered = saved.includes(Key(event["stream"], event["step"], 0))
-            if covered and not unseen and at < saved.rest.plain["journal"]:
-                break
-            unseen.discard((event["stream"], event["step"]))
-    for key in sorted(keys):
-        if key not in driver.ledger.entries:
-            driver.ledger.produced(key)
-            driver.ledger.end(key, BoxOutcome.LOST, by="run", why=FORGOTTEN)
-
-
 def account_for_replaced_file(driver: DriverContext, saved: LoadedCheckpoint) -> None:
     """Enter what `restore_data` left out because it expected the file to be read again."""
     stream = saved.rest.plain["position"]["stream"]
@@ -642,42 +635,7 @@ def account_for_replaced_file(driver: DriverContext, saved: LoadedCheckpoint) ->
     for name, fate, why, boxes in saved.rest.plain["unnumbered"]:
         unnumbered[name, BoxOutcome(fate), why] = boxes
     driver.ledger.forget_reader_counts(stream)
-    drop_unfinished_boxes(driver, saved)
-
-
-def count_missed_iterations(driver: DriverContext, in_flight: InFlight) -> None:
-    """Count as lost the iterations that a live stream sent while the run was stopped.
-
-    No reader saw them, so they are inferred from the earlier output period. None are counted if the
-    gap is not a multiple of that period.
-    """
-    entries = driver.ledger.entries
-    earlier = {stream for stream, _, _ in entries.counted()} - {in_flight.stream}
-    dealt = {it.number for it in (*in_flight.ready, *in_flight.waiting, *in_flight.pending())}
-    # Include iterations that were already dropped.
-    first = min(dealt.union(entries.iterations(in_flight.stream).tolist()))
-    if earlier:
-        _forget_repeated(entries, max(earlier, key=stream_generation), first)
-    numbers = sorted({n for stream in earlier for n in entries.iterations(stream)[-5:].tolist()})
-    if len(numbers) < 2:
-        return
-    last = numbers[-1]
-    period = min(b - a for a, b in pairwise(numbers[-5:]))
-    missed = range(last + period, first, period) if (first - last) % period == 0 else ()
-    for seen in [Key(s, last, box) for s in sorted(earlier) for box in entries.boxes(s, last)]:
-        for iteration in missed:
-            key = seen._replace(iteration=iteration)
-            driver.ledger.produced(key)
-            driver.ledger.end(key, BoxOutcome.LOST, by="run", why=WENT_BY)
-    driver.journal.write("stream/gap", value=len(missed), last=last, first=first, why=WENT_BY)
-
-
-def _forget_repeated(entries: LedgerEntries, stream: str, first: int) -> None:
-    """Boxes that a checkpoint lacks are not lost if the simulation continues with them."""
-    if (entries.iterations(stream, received=True) >= first).any():
-        return  # it has gone back to an earlier step, or is another simulation
-    unsaved = entries.select(lambda entry: any(why == FORGOTTEN for *_, why in entry.fates))
-    entries.remove([key for key, _ in unsaved if key.stream == stream and key.iteration >= first])
+    missed_outputs.count_from_journal(driver, saved.rest.plain, saved.includes)
 
 
 def stream_position(key: Key) -> tuple[int, int]:

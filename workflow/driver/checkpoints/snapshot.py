@@ -274,13 +274,16 @@ class SnapshotWriter[Snapshot: DataSnapshot](ABC):
 
 def data_state(data: DataPath, replay: ReplaySnapshot) -> dict[str, Any]:
     """Return the counters and the stream position, as entries of resume.json."""
+    in_flight = data.ingest.in_flight
+    position = in_flight.position(replay.inserted)
+    unnumbered = in_flight.orders[position["stream"]].unnumbered_until(position["after"])
     return {
         "training": data.training.state(),
         "feed": replay.scheduler,
-        "position": data.ingest.in_flight.position(replay.inserted),
+        "position": position,
+        "bookmarks": data.ingest.bookmarks(position),
         "unnumbered": [
-            (stream, fate.value, why, boxes)
-            for (stream, fate, why), boxes in data.driver.ledger.unnumbered.items()
+            (stream, fate.value, why, boxes) for (stream, fate, why), boxes in unnumbered.items()
         ],
         "journal": data.driver.journal.size(),
     }

@@ -1,7 +1,7 @@
 """Entry point of the process that records a run's stream.
 
     python -m workflow.driver.source.recorder_main RUNFOLDER --epoch N --stream PATH
-        [--secondary NAME]
+        [--secondary NAME] [--wanted OUTPUT]
 
 The recorder is an ordinary additional reader, and the run continues if it fails. It logs each
 iteration in its journal after writing it to the archive.
@@ -15,12 +15,15 @@ import os
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from workflow import streams
 from workflow.config.loader import read_run_config
 from workflow.errors import BillowError
 from workflow.state.journal import Journal
+from workflow.streams.sst.contact import read_contact
+from workflow.streams.sst.presence import RECORDER
 from workflow.system.backoff import Backoff
 from workflow.system.process.parent_death import exit_with_parent
 from workflow.system.process.signals import exit_on_signal, stop_requests
@@ -37,9 +40,8 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument("folder", type=Path)
     parser.add_argument("--epoch", type=int, required=True)
     parser.add_argument("--stream", type=Path, required=True)
-    parser.add_argument(
-        "--secondary", "--partner", default="", help="name of the secondary stream to record"
-    )
+    parser.add_argument("--secondary", default="", help="name of the secondary stream to record")
+    parser.add_argument("--wanted", type=int, help="number of the output to go on with")
     options = parser.parse_args(argv)
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s: %(message)s")
     send_warnings("recorder", options.folder)
@@ -67,11 +69,15 @@ def _record(options: argparse.Namespace, journal: Journal) -> None:
     parameters = stream.parameters
     if secondary is not None and secondary.parameters is not None:
         parameters = secondary.parameters
+    contact = None
+    if options.wanted is not None and (found := read_contact(options.stream)[0]):
+        contact = replace(found, wanted=options.wanted)
     with exit_on_signal():
         reader = streams.open_reader(
             "sst",
             options.stream,
-            name="recorder",
+            name=RECORDER,
+            contact=contact,
             silence_s=stream.idle_timeout_s,
             parameters=parameters,
             deadline_s=stream.open_timeout_s,

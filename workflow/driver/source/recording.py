@@ -28,7 +28,8 @@ from workflow.errors import BillowError, DataError
 from workflow.runtime.supervise import RecorderProcess
 from workflow.state.journal import Journal, read_journal
 from workflow.streams.readers.copier import MISSING
-from workflow.streams.sst.contact import Contact
+from workflow.streams.sst.contact import Contact, contact_name
+from workflow.streams.sst.presence import RECORDER, ReaderPhase, ReaderStatusFile
 from workflow.system.processes import is_suspended
 
 log = logging.getLogger(__name__)
@@ -105,7 +106,7 @@ class SubprocessRecorders:
         self._silent_s = silent_s
         self._secondary = secondary
         self._processes: dict[int, RecorderProcess] = {}
-        self._contact: Contact | None = None
+        self._contact = ""  # its text
         self._lost: dict[int, str] = {}  # restart generation -> reason
         self._running_at = self._started_at = 0.0  # time.monotonic()
 
@@ -119,7 +120,7 @@ class SubprocessRecorders:
         now = time.monotonic()
         if contact is None:
             return
-        if epoch not in self._processes or (contact != self._contact and not begun):
+        if epoch not in self._processes or (contact.text != self._contact and not begun):
             self._start(epoch, contact)
         process = self._processes[epoch]
         if process.pid is None or not is_suspended(process.pid):
@@ -137,11 +138,14 @@ class SubprocessRecorders:
         if epoch in self._processes:
             self._processes[epoch].kill()
             self._processes[epoch].wait_gone(1.0)
-        self._contact = contact
+        self._contact = contact.text
         self._started_at = time.monotonic()
         self._lost.pop(epoch, None)
-        self._processes[epoch] = RecorderProcess(self._folder, self._secondary)
-        self._processes[epoch].start(epoch, contact.path)
+        process = self._processes[epoch] = RecorderProcess(self._folder, self._secondary)
+        process.start(epoch, contact.path, contact.wanted)
+        if contact.wanted is not None:  # the `Writer` then waits for it, before it serves the run
+            status = ReaderStatusFile.of(contact_name(contact.path), RECORDER, pid=process.pid)
+            status.write(ReaderPhase.COMING)
 
     def _lose(self, epoch: int, why: str) -> None:
         if epoch not in self._lost:

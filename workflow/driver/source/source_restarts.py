@@ -14,7 +14,7 @@ from pathlib import Path
 from workflow.config.loader import Config
 from workflow.data.types import StreamState
 from workflow.driver.source.job_context import SIMULATION_LOG, JobContext
-from workflow.driver.source.sources import Source
+from workflow.driver.source.sources import Source, final_state
 from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
@@ -25,7 +25,7 @@ from workflow.state.journal import Journal
 from workflow.state.journal_reader import events_reversed
 from workflow.streams.files.queue import SCAN_S, last_written_ns
 from workflow.streams.files.series import is_series, resolve_source
-from workflow.streams.sst.contact import Contact
+from workflow.streams.sst.contact import Contact, writer_note_path
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.status import OVER
 from workflow.system.backoff import SEARCH_S, Backoff
@@ -71,6 +71,7 @@ class SourceSupervisor:
         self.reconnections = 0
         self.file_was_replaced = False
         self.needs_no_writer = False
+        self._has_closed = False  # the writer has, while the run was stopped
         self._job = JobContext.of_this_process()
         self._old_until = self._end_of_old_output()
         self._timeout_s = config.source.stream.open_timeout_s  # for connecting
@@ -103,6 +104,11 @@ class SourceSupervisor:
         if self._config.source.contact is None or not self.source.live:
             return
         pacing = self._training.feed.pacing
+        path = self._config.source.contact
+        bookmark = self._ingest.in_flight.order.bookmark_after(-1)
+        missed = None  # outputs of a writer that has closed its stream
+        if bookmark is not None and final_state(writer_note_path(path)) is StreamState.ENDED:
+            missed = bookmark.outputs_since(StepRange(path).openings())
         is_complete = False
         for _, event in events_reversed(self._journal.path, ["stream/state", "run/end"]):
             if event["event"] == "run/end":
@@ -111,6 +117,8 @@ class SourceSupervisor:
             has_steps = pacing.owed > self._training.steps
             has_steps |= pacing.after_end < self._config.limits.steps_after_end
             has_ended = StreamState(event["value"]) is StreamState.ENDED
+            self._has_closed = missed is not None and not has_ended
+            has_ended |= missed == 0
             self.needs_no_writer = has_ended and (has_steps or not is_complete)
             return
 
@@ -129,7 +137,7 @@ class SourceSupervisor:
             ingest.status.producer_state = self.source.final_state()
         if ingest.opened():
             self._deadline = time.monotonic() + self._timeout_s  # for replacement readers
-            self.needs_no_writer = False
+            self.needs_no_writer = self._has_closed = False
         elif not ingest.over():
             self._find_contact()
         self._check_handshake()
@@ -223,7 +231,8 @@ class SourceSupervisor:
         if untried or ingest.opening():
             return  # the coordinator has its own timeout for readers that are slow to start
         is_done = is_overdue or self._training.idle()
-        if self.needs_no_writer and is_done and not self._job_simulation_lives():
+        is_over = (self.needs_no_writer and is_done) or (self._has_closed and is_overdue)
+        if is_over and not self._job_simulation_lives():
             ingest.give_up(StreamState.ENDED)
             return
         if not is_overdue:
@@ -236,9 +245,8 @@ class SourceSupervisor:
         if self.source.epoch == self.source.first:
             raise StreamTimeout(
                 f"Stream '{self.source.name}': {problem}. Producer status: "
-                f"{self.source.sign_of_life()}. Start the writer, and check the path and that both "
-                "sides use the same version of ADIOS2. To wait longer, "
-                f"raise {self._timeout_key()}."
+                f"{self.source.sign_of_life()}. Start the writer, and check the path. To wait "
+                f"longer, raise {self._timeout_key()}."
             )
         self._reconnect_error = f"; reconnecting failed: {problem}"
         ingest.give_up()
@@ -329,9 +337,9 @@ class SourceSupervisor:
         if stalled_s <= 0:
             return
         begun = self._ingest.in_flight.begun
-        final_state = self._ingest.status.producer_state
-        if final_state is not None and self.source.live and begun:
-            self._end_after_grace(final_state)
+        state = self._ingest.status.producer_state
+        if state is not None and self.source.live and begun:
+            self._end_after_grace(state)
             return
         join = self._ingest.stream_join
         missing = join.missing()
@@ -363,14 +371,14 @@ class SourceSupervisor:
         self.source.give_up()
         self._ingest.give_up()
 
-    def _end_after_grace(self, final_state: StreamState) -> None:
+    def _end_after_grace(self, state: StreamState) -> None:
         """End a stream whose producer is gone. The engine does not report a death during close."""
         now = time.monotonic()
         self._exit_seen_at = self._exit_seen_at or now
         # A call of poll_and_transform that finds nothing returns within POLL_WAIT_S.
         busy = readers.any_processing(self._ingest.readers.values(), "poll_and_transform")
         if not busy and now - self._exit_seen_at > GRACE_S:
-            self._ingest.give_up(final_state)
+            self._ingest.give_up(state)
 
     def _warn_of_stall(self, missing: str, *, begun: bool) -> None:
         self._warned_of_stalls.add(missing)

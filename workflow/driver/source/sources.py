@@ -6,6 +6,7 @@ import logging
 import os
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Protocol
@@ -29,7 +30,7 @@ from workflow.streams.files.queue import unfinished_reason
 from workflow.streams.memory import MemoryStream
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact, contact_name, read_contact, writer_note_path
-from workflow.streams.sst.presence import WriterState, WriterStatusFile
+from workflow.streams.sst.presence import WriterState, WriterStatusFile, adios_version
 from workflow.system.output_timer import OutputTimer, pace_fields
 from workflow.system.tracebacks import describe_error, is_explained
 from workflow.system.warning_spool import UNLISTED
@@ -320,7 +321,8 @@ class SubprocessSource(_BaseSource):
 
     def look(self) -> tuple[Contact | None, str]:
         if self.live:
-            return read_contact(self._process.path)
+            contact, why = read_contact(self._process.path)
+            return contact and replace(contact, version=adios_version()), why
         begun = (self._process.path / "md.idx").exists()
         return (Contact(path=str(self._process.path)), "") if begun else (None, "there is no file")
 

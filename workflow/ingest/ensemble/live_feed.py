@@ -14,20 +14,19 @@ from pathlib import Path
 from typing import Any
 
 from workflow.data.types import StreamState
-from workflow.errors import BillowError, NodeLost, StreamTimeout
+from workflow.errors import BillowError, NodeLost, OtherGeneration, StreamTimeout
 from workflow.ingest.ensemble.feeds import Output, StreamFeed
 from workflow.ingest.ensemble.idle_helpers import keep_idle_helper, take_idle_helper
+from workflow.streams.adios import guard
 from workflow.streams.openpmd.bursts import MOST_OUTPUTS
 from workflow.streams.openpmd.step import UNFORWARDED, take_warnings
 from workflow.streams.sst.contact import GRACE_S, explain_hang
-from workflow.streams.sst.presence import adios_version
-from workflow.streams.sst.tuning import reader_environment
+from workflow.streams.sst.generations import Generation
 from workflow.streams.status import OVER
 from workflow.system.backoff import Backoff
 from workflow.system.process.channel import SharedMemoryChannel
 from workflow.system.process.helper import HelperLost, HelperProcess
 from workflow.system.process.service import Service
-from workflow.system.processes import python_environment
 
 MAX_BYTES = 2**20  # a reply of this size takes no further output
 START_S = 600.0  # for the imports of a helper, which a parallel file system can delay
@@ -48,6 +47,7 @@ class FeedService(Service):
     """Reads one stream at a time."""
 
     def open(self, path: Path, options: Mapping[str, Any]) -> Outputs:
+        guard.declare_helper()
         self._feed = StreamFeed("sst", path, **options)
         return Outputs()
 
@@ -94,11 +94,21 @@ class LiveFeed:
         self._outputs: deque[Output] = deque()
         self._reply: Outputs | None = None  # the latest
         self._deadline_s = deadline_s
-        idle = take_idle_helper(FeedService)
+        self._source = path, {**options, "deadline_s": deadline_s}
+        self._generation = Generation()
+        self._open(take_idle_helper(FeedService))
+
+    def _open(self, idle: HelperProcess[FeedService] | None) -> None:
+        """Return at once, so that the helpers of all members start side by side."""
         self._starting = idle is None
-        self._helper: HelperProcess[FeedService] | None = idle or _start_helper()
+        self._helper: HelperProcess[FeedService] | None = idle or HelperProcess(
+            FeedService,
+            environment=self._generation.environment(),
+            copy_below_bytes=MAX_BYTES,
+            wait=False,
+        )
         self._began = time.monotonic()
-        self._helper.submit(FeedService.open, path, {**options, "deadline_s": deadline_s})
+        self._helper.submit(FeedService.open, *self._source)
 
     def poll(self) -> Output | None:
         now = time.monotonic()
@@ -111,7 +121,7 @@ class LiveFeed:
                 raise NodeLost(f"the stream's reader process did not start within {START_S:g} s")
         elif self._reply is None:
             if now - self._began > self._deadline_s + GRACE_S:
-                raise StreamTimeout(explain_hang(self._deadline_s, adios_version()))
+                raise StreamTimeout(explain_hang(self._deadline_s))
         elif self._reply.error is not None:
             raise self._reply.error
         else:
@@ -123,6 +133,12 @@ class LiveFeed:
             reply: Outputs = helper.result()
         except HelperLost as e:
             raise NodeLost(f"the stream's reader process has exited ({e})") from None
+        except OtherGeneration:
+            self.close()
+            if not self._generation.switch():
+                raise
+            self._open(None)
+            return
         if self._starting:  # that was its id; slow imports must not count against the stream
             self._starting = False
             self._began = time.monotonic()
@@ -146,11 +162,3 @@ class LiveFeed:
         if self._helper is not None:
             self._helper.close()
             self._helper = None
-
-
-def _start_helper() -> HelperProcess[FeedService]:
-    """Return at once, so that the helpers of all members start side by side."""
-    environment = reader_environment(python_environment())
-    return HelperProcess(
-        FeedService, environment=environment, copy_below_bytes=MAX_BYTES, wait=False
-    )

@@ -59,7 +59,8 @@ class Iteration:
         time_s: Simulation time [s].
         boxes: The boxes that were read.
         frames: One per box.
-        delayed: It waited for a sparser secondary stream, so it arrives in a burst.
+        delayed: It waited for a sparser secondary stream.
+        has_followers: Further outputs have arrived with it, in a burst.
         declared: The step that a layout has made, which knows the cells of a mesh.
         whole: Its boxes and records, including those that were not read.
     """
@@ -69,6 +70,7 @@ class Iteration:
     boxes: Sequence[Box]
     frames: Sequence[Frame | Dropped]
     delayed: bool = False
+    has_followers: bool = False
     declared: DeclaredStep | None = None
     whole: MainOutput = field(default_factory=lambda: MainOutput((), ()))
 
@@ -317,7 +319,8 @@ class _Series(PolledInput[Any]):
         return None
 
     def _copy(self, arrival: Arrival) -> Iteration | SecondaryOutput:
-        return self._selection.copy(arrival, self._intervals)
+        has_followers = bool(self.reader.stats().get("following"))
+        return replace(self._selection.copy(arrival, self._intervals), has_followers=has_followers)
 
 
 class _SecondarySeries(_Series):

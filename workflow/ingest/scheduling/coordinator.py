@@ -19,7 +19,7 @@ import logging
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -60,12 +60,12 @@ from workflow.ingest.scheduling.leases import Leases
 from workflow.ingest.scheduling.mover import FrameMover
 from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.ingest.scheduling.readers import STUCK_S, Lease, ReaderState
-from workflow.ingest.scheduling.stream_join import SecondaryStream, StreamJoin
-from workflow.runtime.dispatcher import DriverContext
+from workflow.ingest.scheduling.stream_join import BEHIND_S, SecondaryStream, StreamJoin
+from workflow.runtime.dispatcher import TURN_S, DriverContext
 from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
 from workflow.runtime.waits import STALLED_S, with_start
 from workflow.streams.sst.contact import Contact, explain_hang
-from workflow.streams.sst.presence import adios_version
+from workflow.streams.sst.step_range import Bookmark, StepRange, opening_of
 from workflow.streams.status import OVER, StreamStatus
 
 log = logging.getLogger(__name__)
@@ -247,10 +247,52 @@ class IngestCoordinator:
     def set_contact(self, contact: Contact) -> None:
         """Set the connection details of the stream."""
         self.contact = contact
+        self._count_since_bookmark()
         self.stream_join.note_main_contact(contact)
         self.refusal = ""
         for reader in self.readers.values():
             reader.retry_at = 0.0
+
+    def _count_since_bookmark(self) -> None:
+        if self._live and self._foreign and self.contact is not None:
+            openings = StepRange(self.contact.path).openings()
+            self.in_flight.order.count_since(openings, opening_of(self.contact.text))
+
+    def contacts(self) -> dict[str, Contact | None]:
+        """Return what a further reader needs, by secondary stream and "" for the main one."""
+        main = self.contact and replace(self.contact, wanted=self._wanted())
+        return {"": main} | self.stream_join.contacts()
+
+    def _wanted(self) -> int | None:
+        """Return the number of the output that a new reader should ask a `Writer` for, if any."""
+        order = self.in_flight.order
+        if not (self._live and self._foreign):
+            return None
+        return order.next_after(self.in_flight.newest) if self.in_flight.begun else order.start
+
+    def bookmarks(self, position: Mapping[str, Any]) -> dict[str, Bookmark]:
+        """Return those that go with an `InFlight.position`, by secondary stream and "" for main."""
+        stream, after = position["stream"], position["after"]
+        main = self.in_flight.orders[stream].bookmark_after(after)
+        secondary = self.stream_join.bookmarks(after) if stream == self.stream else {}
+        return secondary | ({"": main} if main else {})
+
+    def resume_at(self, bookmarks: Mapping[str, Bookmark]) -> None:
+        """Let the readers go on from the `bookmarks` of a checkpoint."""
+        self.in_flight.order.follow(bookmarks.get(""))
+        for stream in self.stream_join.streams:
+            stream.bookmark = bookmarks.get(stream.name)
+
+    def finish_reading(self, within_s: float) -> None:
+        """Complete the outputs that readers have taken from the stream, and take no others."""
+        self.in_flight.is_closing = True
+        until = time.monotonic() + within_s
+        while time.monotonic() < until:
+            self.turn()
+            connected = [reader for reader in self.readers.values() if reader.opened]
+            if not (len(self.in_flight) or any(one.call or one.held for one in connected)):
+                return
+            self._dispatcher.turn(TURN_S)
 
     def opened(self) -> bool:
         """Return whether any actor has opened the current stream."""
@@ -339,6 +381,7 @@ class IngestCoordinator:
         everyone = self.readers.values()
         if self.stream_join.streams:
             empty = self.contact is None or readers.all_idle(everyone, live=self._live)
+            empty = empty and not self._is_behind()
             self.stream_join.turn(empty=empty, over=self.status.over())
         is_starting = not (self.in_flight.begun or self.refusal)
         if is_starting and readers.awaiting_readers(everyone, live=self._live):
@@ -355,6 +398,13 @@ class IngestCoordinator:
             elif not is_holding and (length := self._leases.length_for(reader, shared)):
                 self._grant(reader, replace(shared, length=length))
 
+    def _is_behind(self) -> bool:
+        """Return whether a `Writer` has outputs that are on their way to the readers."""
+        if not (self._live and self.contact and self.stream_join.awaits_main()):
+            return False
+        given = StepRange(self.contact.path).outputs_given(self.contact.text)
+        return self.status.quiet_s() < BEHIND_S and self.in_flight.order.lacks(given)
+
     def _shared_lease(self) -> Lease | None:
         if self._nothing_left():  # the supervisor waits for all calls to end
             return None
@@ -364,7 +414,7 @@ class IngestCoordinator:
         late = self._live and self.in_flight.begun
         reader.tried = contact
         reader.note_connecting(directly=self._live and not late)
-        self._call_open(reader, replace(contact, late=late, after=self.in_flight.last_received))
+        self._call_open(reader, replace(contact, late=late, wanted=self._wanted()))
 
     def _call_open(self, reader: ReaderState, contact: Contact) -> None:
         self._call(reader, partial(self._on_admission, contact), "open", self.stream, contact)
@@ -576,6 +626,8 @@ class IngestCoordinator:
         self.status.note_progress()
         if self.status.state is not StreamState.RUNNING:
             self.status.set_state(StreamState.RUNNING, self._newest_seen())
+        if not self.in_flight.order.first:  # a `Writer` lists its opening only after its contact
+            self._count_since_bookmark()
         reader.position = self.in_flight.arrived(info)
         self.in_flight.lose_skipped(reader.name, reader.position)
         reader.last_iteration = info.number
@@ -742,7 +794,7 @@ class IngestCoordinator:
         if hung and self._live and not self.iterations:
             raise StreamTimeout(  # a replacement would hang too
                 f"Stream '{self.stream}': {reader.name} tried to connect, but "
-                f"{explain_hang(self._open_deadline_s, adios_version())} Producer status: "
+                f"{explain_hang(self._open_deadline_s)} Producer status: "
                 f"{self._describe_producer()}."
             )
         self._replace_or_raise(reader, error)

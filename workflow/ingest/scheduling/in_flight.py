@@ -117,7 +117,7 @@ class InFlight:
         reads_one_file: Whether the source is a single file, which its writer may replace.
         begun: Whether any iteration of the current stream was assigned.
         newest: The number of the last one that was, or -1.
-        last_received: The same number, or else the last one in the resumed checkpoint, if any.
+        is_closing: Whether the run is stopping, so that readers only finish what they have.
         records: The records of the last assigned iteration.
         iterations: How many were assigned since the run started or resumed.
         earlier: How many were before it resumed.
@@ -177,6 +177,7 @@ class InFlight:
         self._has_spectra = has_spectra
         self._has_compared = False
         self.reads_one_file = False
+        self.is_closing = False
         self._resumed = False
 
         self.outcomes = OutcomeLog(ledger, journal)
@@ -195,6 +196,7 @@ class InFlight:
         self.read_s = 0.0
         self.compute_s = 0.0
         self.idle_s = 0.0
+        self.orders: dict[str, ArrivalOrder] = {}  # by stream; the present one is `order`
         self._reset("")
 
     # ------------------------------------------------------------ the stream
@@ -204,18 +206,20 @@ class InFlight:
         if not self.is_other_file():  # whose iterations the new stream reads again
             for key in self.order.unassigned():
                 self._ledger.produced(key)
+        previous = self.order.hand_over(self._highest)
         self._reset(stream)
+        self.order.follow(previous)
 
     def _reset(self, stream: str) -> None:
         self.stream = stream
         self.order = ArrivalOrder(stream, self._ledger, foreign=self._foreign)
+        self.orders[stream] = self.order
         self.begun = False
         # A simulation that restarts from a checkpoint has lost its sum since the last output.
         self._next_is_partial = (
             self._has_spectra and self._foreign and stream_generation(stream) > 1
         )
         self.newest = -1
-        self.last_received: int | None = None
         self.steady_deal: SteadyDeal | None = None
         self._assigned = Progressions()  # iteration numbers, including those before a resume
         self._highest = -1  # of those
@@ -281,7 +285,7 @@ class InFlight:
     def has_room(self, factor: int = 1) -> bool:
         """Return whether this multiple of the prefetch limit allows reading another iteration."""
         in_progress = sum(iteration.in_progress() for iteration in self._pending.values())
-        return len(self.ready) + in_progress < factor * self._prefetch
+        return not self.is_closing and len(self.ready) + in_progress < factor * self._prefetch
 
     def awaits_activity(self) -> bool:
         """Return whether the next iteration's boxes depend on planes that are yet to be summed."""
@@ -294,7 +298,8 @@ class InFlight:
         """Return whether a reader needs nothing from the driver but its boxes; see `leases`."""
         takes_all_boxes = self._choice is None and not self.joins_streams
         slots_are_known = self._mover is None or self.usual_slots is not None
-        return self.begun and takes_all_boxes and slots_are_known and not self._next_is_partial
+        is_steady = self.begun and not (self.is_closing or self._next_is_partial)
+        return is_steady and takes_all_boxes and slots_are_known
 
     @property
     def result_bytes(self) -> int:
@@ -350,7 +355,7 @@ class InFlight:
         self.iterations += 1
         self.begun = True
         self.records = info.records
-        self.newest = self.last_received = info.number
+        self.newest = info.number
         self._highest = max(self._highest, info.number)
         chosen, iteration.begins_turn = self._choose(info, ordinal)
         if info.usable and info.member is None:
@@ -857,9 +862,6 @@ class InFlight:
         self._held_out.known = Progressions({key.iteration for key in keys})
         self.order.counts_before_join = not keys
         self._resumed = True
-        if streams := {stream for stream, entry, _ in keys.counted() if entry.received}:
-            newest = max(streams, key=stream_generation)
-            self.last_received = int(keys.iterations(newest, received=True)[-1])
         if position["stream"] == self.stream:
             self._to_repeat = position["fingerprint"]
             self._highest = position["after"]

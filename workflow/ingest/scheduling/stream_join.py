@@ -51,12 +51,14 @@ from workflow.streams.join import Join, JoinInput
 from workflow.streams.openpmd.iteration import MainOutput
 from workflow.streams.readers.endpoint import StreamEndpoint
 from workflow.streams.sst.contact import Contact
+from workflow.streams.sst.step_range import Bookmark, StepRange, opening_of
 
 log = logging.getLogger(__name__)
 
 WARN_UNMATCHED = 20  # warn after this many iterations without a single match
 SHORT_POLL_S = 0.02  # how long to poll one stream while another is waiting
 FILE_DELAY_S = 3 * SCAN_S  # until a reader has noticed a new file
+BEHIND_S = 15.0  # for outputs that a `Writer` has been given to arrive, unless it discarded them
 
 
 class SecondaryInput(JoinInput[int]):
@@ -83,6 +85,7 @@ class SecondaryStream:
     node: ActorHandle | None = None
     call: ActorFuture | None = None  # the pending call
     stale: Contact | None = None  # see `StaleContact`
+    bookmark: Bookmark | None = None  # of the checkpoint from which the run was resumed
     disconnected: bool = False  # at the end of the run
     iterations: int = 0  # in the whole run
     matched: int = 0  # iterations joined with the main stream
@@ -101,6 +104,7 @@ class SecondaryStream:
         self.newest = -1  # number of the last iteration that it reported
         self.highest = -1  # of the iteration numbers that it reported
         self.given_up: deque[int] = deque(maxlen=1000)  # iterations taken to be absent
+        self.positions: deque[tuple[int, int]] = deque(maxlen=1000)  # of the latest, by iteration
         self.state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
         self.unreadable = 0  # consecutive unreadable steps
         self.matched_now = 0  # in this restart generation
@@ -114,6 +118,23 @@ class SecondaryStream:
         self.input.outputs.clear()
         self.input.unread = set(self.reordered) or None
         self.input.read_at = time.monotonic()
+
+    def wanted(self, after: float = math.inf) -> int | None:
+        """Return the number of the first output of a `Writer` that lies beyond an iteration."""
+        later = (position for iteration, position in self.positions if iteration > after)
+        if self.positions:
+            return next(later, self.positions[-1][1] + 1)
+        contact = self.endpoint.found
+        if self.bookmark is None or contact is None:
+            return None
+        return self.bookmark.wanted_of(opening_of(contact.text))
+
+    def is_behind(self) -> bool:
+        """Return whether a `Writer` has outputs that are on their way to its reader."""
+        contact = self.endpoint.found
+        if contact is None or self.state is not None or self.quiet_s() > BEHIND_S:
+            return False
+        return StepRange(contact.path).outputs_given(contact.text) > (self.wanted() or 0)
 
     def quiet_s(self) -> float:
         """Return for how long it has been awaited in vain."""
@@ -216,6 +237,10 @@ class StreamJoin:
             return SHORT_POLL_S
         return POLL_WAIT_S
 
+    def awaits_main(self) -> bool:
+        """Return whether a secondary stream is ahead of the main one."""
+        return any(stream.input.outputs for stream in self.streams)
+
     def oldest_joined(self, reader: str) -> InFlightIteration | None:
         """Return the oldest iteration that a reader has copied and all streams have supplied."""
         if not self.streams:
@@ -256,6 +281,8 @@ class StreamJoin:
             return 0.0  # unread files block no simulation, so they wait
         if not stream.input.live:
             return stream.empty_poll_at - FILE_DELAY_S
+        if self._is_awaited(stream) and stream.is_behind():
+            return 0.0
         return stream.empty_poll_at if stream.opened else math.inf
 
     def _drop(self, iteration: InFlightIteration, stream: SecondaryStream) -> None:
@@ -388,8 +415,7 @@ class StreamJoin:
         elif self._may_be_written_anew(stream):
             stream.open_failure = "it is older than the live stream"
         else:
-            after = stream.newest if stream.newest >= 0 else self._in_flight.last_received
-            self._call_open(stream, replace(contact, after=after))
+            self._call_open(stream, replace(contact, wanted=stream.wanted()))
 
     def _call_open(self, stream: SecondaryStream, contact: Contact) -> None:
         self._call(stream, partial(self._on_opened, contact), "open", stream.name, contact)
@@ -480,6 +506,7 @@ class StreamJoin:
                 key=f"order {stream.name}",
             )
         stream.newest = info.number
+        stream.positions.append((info.number, info.position or 0))
         stream.highest = max(stream.highest, info.number)
         stream.input.add(info.number, info.number)
         is_waiting = any(waiting.number == info.number for waiting in self._main.outputs)
@@ -582,7 +609,21 @@ class StreamJoin:
 
     def contacts(self) -> dict[str, Contact | None]:
         """Return the connection details of each secondary stream, or None where unknown."""
-        return {stream.name: stream.endpoint.found for stream in self.streams}
+        return {
+            stream.name: (found := stream.endpoint.found) and replace(found, wanted=stream.wanted())
+            for stream in self.streams
+        }
+
+    def bookmarks(self, after: int) -> dict[str, Bookmark]:
+        """Return where each live stream goes on after an iteration of the main one."""
+        found = {}
+        for stream in self.streams:
+            contact, wanted = stream.endpoint.found, stream.wanted(after)
+            if stream.endpoint.live and contact is not None and wanted is not None:
+                found[stream.name] = Bookmark(opening_of(contact.text), wanted)
+            elif stream.bookmark is not None:
+                found[stream.name] = stream.bookmark
+        return found
 
     def seen(self) -> dict[str, int | None]:
         """Return the newest iteration of each secondary stream, or None where it is over."""

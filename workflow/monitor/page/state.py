@@ -646,7 +646,6 @@ _TAKE: dict[str, Callable[[PageState, Event, float], None]] = {
     "producer/iteration": PageState._iteration_produced,
     "stream/iteration": PageState._iteration_received,
     "stream/regime": PageState._held_out_for_regime,
-    "stream/gap": PageState._not_used,
     "frame/dropped": PageState._not_used,
     "frame/lost": PageState._not_used,
     "replay/fill": PageState._replay_fill,

@@ -24,9 +24,9 @@ from workflow.streams.adios.engine import (
     error_message,
     sst_parameters,
 )
+from workflow.streams.adios.guard import guarding_open
 from workflow.streams.adios.identity import ReaderId, unique_reader_id
 from workflow.streams.adios.index import IndexCache
-from workflow.streams.adios.transport import explaining_transport
 from workflow.streams.files.bp import (
     check_integrity,
     is_closed,
@@ -34,7 +34,6 @@ from workflow.streams.files.bp import (
     remove_profile,
 )
 from workflow.streams.openpmd.step import StreamWarnings
-from workflow.streams.sst.access import NewListeners
 from workflow.streams.sst.contact import (
     GRACE_S,
     Contact,
@@ -45,8 +44,9 @@ from workflow.streams.sst.contact import (
     writer_note_path,
 )
 from workflow.streams.sst.gate import Gate
+from workflow.streams.sst.generations import require_same_generation
 from workflow.streams.sst.presence import WriterState, WriterStatusFile
-from workflow.streams.sst.routes import interface_towards, is_refused
+from workflow.streams.sst.routes import PORT, integer_attributes, interface_towards, is_stale
 from workflow.streams.sst.tuning import NoDelaySockets
 from workflow.system.process.watchdog import kill_on_timeout
 
@@ -54,6 +54,10 @@ Status = bindings.StepStatus
 
 PAUSE_S = 0.02  # polling interval for a contact file or folder
 REFUSED_S = 0.3  # a supplied contact that refuses connections this long has no writer
+FILE_PARAMETERS = {
+    "Profile": "Off",  # see also `remove_profile`
+    "IgnoreActiveFlag": "false",  # or a file whose writer has died passes for a complete one
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,9 +93,10 @@ def open_sst(
         StreamBroken: `contact` was given in place of the file, and its writer is unreachable.
         StreamTimeout: No writer appeared within `deadline_s`.
         ConfigError: The writer uses a data transport that this build of ADIOS2 lacks.
+        OtherGeneration: Its version cannot talk to this one.
     """
     ends = time.monotonic() + (deadline_s if contact is None else REFUSED_S)
-    hint = explain_hang(deadline_s, adios2.__version__)
+    hint = explain_hang(deadline_s)
     message = f"stream '{name}' ({path}): {hint} Ending this process."
     stale: dict[Contact | None, str] = {}  # each with the error of its one attempt
     with kill_on_timeout(deadline_s + GRACE_S, words=message) if watched else nullcontext():
@@ -105,12 +110,12 @@ def open_sst(
                         opened = _open_with_unique_id(file, parameters, path, found)
                         on_admitted()
                         return opened
-                except RuntimeError as e:
+                except (RuntimeError, StaleContact) as e:
                     # A writer that was killed while opening cannot be told from a predecessor.
                     last = replace(writer_note_path(path), contact="").life()
                     cause = "its last known writer is lost" if last is WriterState.LOST else ""
                     why = f"cannot connect to its contact address: {cause or error_message(e)}"
-                    if is_refused(found.text):
+                    if isinstance(e, StaleContact):
                         stale[found] = why
             if time.monotonic() > ends:
                 break
@@ -124,8 +129,7 @@ def open_sst(
         )
     raise StreamTimeout(
         f"stream '{name}': no writer appeared at {path} within {deadline_s:g} s ({why}). Start the "
-        "writer, check the path, and use the same ADIOS2 version on both sides: SST 2.10 is "
-        f"incompatible with 2.11 and later (this side: {adios2.__version__})."
+        "writer, and check the path."
     )
 
 
@@ -133,19 +137,21 @@ def _open_with_unique_id(
     file: str, parameters: Mapping[str, str], path: Path | str, contact: Contact
 ) -> OpenEngine:
     """Open an SST stream with an ID that no other reader has."""
+    note = writer_note_path(path, contact)
     chosen = sst_parameters(parameters, writer=False, interface=interface_towards(contact.text))
     parameters = {**chosen, "OpenTimeoutSecs": "1"}
     number = unique_reader_id(contact_name(path), contact.text, parameters)
-    listeners = NewListeners()
+    port = integer_attributes(contact.text).get(PORT)
     try:
-        with explaining_transport(path):
-            opened = _open("SST", file, parameters, writer_note_path(path, contact))
+        if is_stale(contact.text):  # only now, as this process itself may have got the port
+            raise StaleContact("its writer no longer listens there")
+        require_same_generation(path, contact, own=adios2.__version__)
+        with guarding_open(path, own_address=number.address, port=port):
+            opened = _open("SST", file, parameters, note)
         return replace(opened, number=number)
     except BaseException:
         number.let_go()
         raise
-    finally:
-        listeners.confine(number.address)  # a reader has one more, for its data
 
 
 def open_bp(
@@ -208,8 +214,8 @@ def _open(
     adios = bindings.ADIOS()
     io = adios.DeclareIO("reader")
     io.SetEngine(engine)
-    quiet = {} if engine == "SST" else {"Profile": "Off"}  # see also `remove_profile`
-    io.SetParameters({**quiet, **{k: str(v) for k, v in parameters.items()}})
+    defaults = {} if engine == "SST" else FILE_PARAMETERS
+    io.SetParameters({**defaults, **{k: str(v) for k, v in parameters.items()}})
     flattened = engine == "BP5" and is_flattened(Path(path))
     opened = FlattenedEngine(io, path) if flattened else io.Open(path, bindings.Mode.Read)
     return OpenEngine(adios=adios, io=io, engine=opened, note=note, sockets=sockets)

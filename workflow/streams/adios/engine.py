@@ -9,7 +9,7 @@ with adios2 2.12.1:
 - By default SST pushes the entire step to every reader. If the reader sets `SpeculativePreloadMode`
   OFF, only requested data are sent: one request per contiguous range, with many in flight.
 - SST binds its port on all interfaces; `NetworkInterface` selects only the advertised address.
-  `workflow.streams.sst.access` confines the ports of a local stream.
+  `guard` confines the ports of a local stream.
 
 adios2 is imported with PyTorch hidden. Its optional torch import is of no use here, and costs each
 process 0.5 s, about 200 MiB and a slow exit.

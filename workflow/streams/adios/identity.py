@@ -21,9 +21,9 @@ from pathlib import Path
 from typing import Any
 
 from workflow.streams.adios.engine import ROUTES, bindings, sst_parameters
-from workflow.streams.sst.access import NewListeners
 from workflow.streams.sst.routes import NUMBER, integer_attributes, writer_address
 from workflow.system.processes import machine_id, start_time
+from workflow.system.sockets import confine_listeners, open_sockets
 
 log = logging.getLogger(__name__)
 
@@ -55,12 +55,12 @@ class ReaderId:
         self._io = self._adios.DeclareIO("number")
         self._io.SetEngine("SST")
         self._io.SetParameters(sst_parameters({**route, "RendezvousReaderCount": "0"}, writer=True))
-        listeners = NewListeners()
+        earlier = open_sockets()
         with tempfile.TemporaryDirectory(prefix="billow-number-") as folder:
             self._engine = self._io.Open(f"{folder}/number", bindings.Mode.Write)
             contact = Path(folder, "number.sst").read_text()
             self.address = writer_address(contact)
-            listeners.confine(self.address)
+            confine_listeners(earlier, self.address)
         value = id_in_contact(contact)
         if value is None:  # ADIOS2 ignores a failed write
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), folder)

@@ -21,6 +21,8 @@ from workflow.streams.openpmd.schema import GROUPS, PATCHES, RANK_TABLE, GlobalA
 
 CHANGED = "__billow_changed"  # names of the attributes that changed since the previous step
 INDEX = "__billow_index"  # step, hash of names, count of small values; all shapes; small values
+# As JSON. openPMD's rank table needs the type char, which the bindings of ADIOS2 2.13 cannot write.
+HOSTS = "__billow_hosts"
 HEAD = 3
 PASSING = {"time", "dt", "iteration", "snapshot", "shape", LABEL}  # may change in every step
 MOST = 2_000_000  # maximum number of small values in an index

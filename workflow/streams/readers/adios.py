@@ -11,6 +11,7 @@ step or the end, even with timeout 0.
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import time
@@ -37,7 +38,7 @@ from workflow.streams.adios.engine import (
     bindings,
     error_message,
 )
-from workflow.streams.adios.index import CHANGED, IndexCache
+from workflow.streams.adios.index import CHANGED, HOSTS, IndexCache
 from workflow.streams.adios.plain import PlainStep, is_plain
 from workflow.streams.files.bp import (
     GrowingFolder,
@@ -88,7 +89,7 @@ class AdiosReader(StepReader):
     is released.
 
     `stats` also has missed_before_join. A live stream adds, for the last iteration: its `position`,
-    the writer's `step`, the `empty_steps` directly before it, and any `following` it in its burst.
+    the writer's `step`, and the `empty_steps` directly before it; see also `Unpacker.stats`.
 
     Args:
         engine: "SST" or "BP".
@@ -140,7 +141,7 @@ class AdiosReader(StepReader):
         self._cache = IndexCache()
 
         # The open step.
-        self._bursts = Unpacker(name)
+        self._bursts = Unpacker(name, contact.wanted if contact else None)
         self._in_step = False  # between the engine's BeginStep and EndStep
         self._is_first = False  # whether this is the engine's step 0
         self._step: EngineStep | None = None
@@ -172,7 +173,7 @@ class AdiosReader(StepReader):
                 self._open_next_file()
 
     def poll(self) -> Iteration | None:
-        return self._bursts.poll(self.poll_packed)
+        return self._bursts.poll(self.poll_packed, super().stats)
 
     def poll_packed(self) -> Iteration | None:
         """Like `poll`, but return a burst as one iteration."""
@@ -354,14 +355,13 @@ class AdiosReader(StepReader):
         if self._last_step is None:
             return
         assert self._step is not None
-        later = len(self._waiting) + len(self._declared or ())
-        self._stats["position"] = float((self._last_step + 1) * PER_STEP - later)
         if self._step.attribute(CHANGED) is None:
+            later = len(self._waiting) + len(self._declared or ())
+            self._stats["position"] = float((self._last_step + 1) * PER_STEP - later)
             self._stats["step"] = float(self._last_step)
             self._stats["empty_steps"] = float(self._empty_steps)
         else:  # Billow's writer counts its iterations, leaving out steps that only admit readers
-            self._stats["step"] = float(int(self._step.attribute(GROUPS + "/")))
-            self._stats["empty_steps"] = 0.0
+            self._stats["output"] = float(int(self._step.attribute(GROUPS + "/")))
         self._empty_steps = 0
 
     def _reusable_contents(self, base: str) -> Contents | None:
@@ -549,9 +549,11 @@ class AdiosReader(StepReader):
         self._last_step = step
 
     def _read_hosts(self) -> None:
-        """Read the rank table if present. openPMD-api writes it only in the first step."""
+        """Read those that a step lists. openPMD-api writes its table only in the first one."""
         assert self._step is not None
-        if RANK_TABLE in self._step.variables():
+        if hosts := self._step.attribute(HOSTS):
+            self._hosts = json.loads(hosts)
+        elif RANK_TABLE in self._step.variables():
             shape = self._step.shape(RANK_TABLE)
             if len(shape) == 2:
                 table = self._step.fetch([(RANK_TABLE, ((0, 0), shape))])[0]

@@ -17,7 +17,14 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from workflow.data.arrays.ranges import Draw
 from workflow.data.types import Box, Dropped, Frame, StreamState
-from workflow.errors import BillowError, NodeLost, StreamBroken, StreamError, StreamTimeout
+from workflow.errors import (
+    BillowError,
+    NodeLost,
+    OtherGeneration,
+    StreamBroken,
+    StreamError,
+    StreamTimeout,
+)
 from workflow.streams.openpmd.iteration import Iteration, MainOutput
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import UNFORWARDED
@@ -36,11 +43,10 @@ from workflow.streams.sst.contact import (
     explain_hang,
     writer_note_path,
 )
-from workflow.streams.sst.presence import ReaderStatusFile, WriterState, adios_version
-from workflow.streams.sst.tuning import reader_environment
+from workflow.streams.sst.generations import Generation
+from workflow.streams.sst.presence import ReaderStatusFile, WriterState
 from workflow.streams.status import OVER
 from workflow.system.process.helper import HelperLost, HelperProcess
-from workflow.system.processes import python_environment
 
 if TYPE_CHECKING:
     from workflow.streams.layouts.spec import SourceLayout
@@ -88,10 +94,10 @@ class ProxyReader:
         self._closed = False
         self._broken = ""  # why no more data can be read, once the producer has died
         self._held: ProxyArrival | None = None
-        self._bursts = Unpacker(name)
+        wanted = contact.wanted if contact else None
+        self._bursts = Unpacker(name, wanted)
         self._stats: Mapping[str, float] = {}
-        after = contact.after if contact else None
-        self._status_file = ReaderStatusFile.of(contact_name(path), name, after)
+        self._status_file = ReaderStatusFile.of(contact_name(path), name, wanted)
         setup = ReaderSetup(
             path=path,
             contact=contact,
@@ -102,20 +108,24 @@ class ProxyReader:
             validate_every=validate_every,
             status_file=self._status_file,
         )
-        environment = reader_environment(python_environment())
-        try:
-            self._helper = HelperProcess(ReaderService, detached=True, environment=environment)
-        except HelperLost as e:
-            raise NodeLost(f"{name}: the stream's reader process has exited") from e
-        self.receiver_pid = self._helper.pid
-        self._joining: ReaderSetup | None = setup
+        self._generation = Generation()
+        self._start_helper(setup)
         self._admission = admission
         self._overdue_at = (
             math.inf if deadline_s is None else time.monotonic() + deadline_s + GRACE_S
         )
-        self._helper.submit(ReaderService.open, setup)
         while admission != "polled" and not self.is_admitted(CHECK_S):
             pass
+
+    def _start_helper(self, setup: ReaderSetup) -> None:
+        environment = self._generation.environment()
+        try:
+            self._helper = HelperProcess(ReaderService, detached=True, environment=environment)
+        except HelperLost as e:
+            raise NodeLost(f"{self.name}: the stream's reader process has exited") from e
+        self.receiver_pid = self._helper.pid
+        self._joining: ReaderSetup | None = setup
+        self._helper.submit(ReaderService.open, setup)
 
     def is_admitted(self, within_s: float) -> bool:
         """Wait for the writer to admit this reader. Raises the errors of opening the stream."""
@@ -130,6 +140,13 @@ class ProxyReader:
             self._writer = writer_note_path(setup.path, setup.contact)
             self._is_writer_gone = self._writer.watch()
             self._receive()
+        except OtherGeneration:
+            self._helper.close()
+            if not self._generation.switch():
+                self.close()
+                raise
+            self._start_helper(setup)
+            return False
         except BaseException:
             self.close()
             raise
@@ -140,7 +157,7 @@ class ProxyReader:
         if time.monotonic() < self._overdue_at:
             return
         self._overdue_at = math.inf
-        why = explain_hang(setup.deadline_s, adios_version())
+        why = explain_hang(setup.deadline_s)
         text = f"stream '{self.name}' ({setup.path}): {why}"
         if self._admission == "timed":
             raise StreamTimeout(text)
@@ -153,7 +170,7 @@ class ProxyReader:
             DataError: A step is not openPMD. Polling can continue.
             NodeLost: The helper process has exited, although the writer lives.
         """
-        return self._bursts.poll(self._poll_packed)
+        return self._bursts.poll(self._poll_packed, lambda: self._stats)
 
     def fileno(self) -> int | None:
         """Return a descriptor that becomes readable when an empty `poll` is worth repeating."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from workflow.data.arrays.ranges import Draw
 from workflow.data.types import Box, Dropped, Frame, Member, StreamState
 from workflow.errors import BillowError
+from workflow.streams.adios import guard
 from workflow.streams.openpmd.iteration import Iteration, MainOutput
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import take_warnings
@@ -74,6 +75,7 @@ class ReaderService(Service):
     def __init__(self) -> None:
         from workflow.streams.readers.adios import AdiosReader  # only the helper loads ADIOS2
 
+        guard.declare_helper()
         self._reader_class = AdiosReader
         self._reader: AdiosReader | None = None
         self._status_file: ReaderStatusFile | None = None

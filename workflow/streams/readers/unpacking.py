@@ -1,4 +1,7 @@
-"""Give out the outputs of a burst one at a time, in the process that uses them."""
+"""Give out the outputs of a burst one at a time, in the process that uses them.
+
+Billow's writers number their outputs, and may repeat some for another reader. Those are skipped.
+"""
 
 from __future__ import annotations
 
@@ -29,37 +32,52 @@ class Unpacker:
 
     Args:
         stream: Value of `Frame.stream` in the frames that are read.
+        wanted: The number of the first output to give out, unless any will do.
     """
 
-    def __init__(self, stream: str) -> None:
+    def __init__(self, stream: str, wanted: int | None) -> None:
         self._stream = stream
         self._warnings = StreamWarnings(stream)
         self._step: PackedArrival | None = None
         self._first: Iteration | None = None  # of the burst; the others need no parsing
         self._waiting: deque[Layout] = deque()
         self._held: Iteration | None = None
-        self._place = 0  # of the latest output in its step
-        self._followers = 0  # in all steps so far
+        self._next = wanted  # the least number that is new
+        self._number = 0  # of the first waiting output
+        self._counts = {"iterations": 0, "gaps": 0, "missed_before_join": 0}  # of numbered outputs
 
-    def poll[A: PackedArrival](self, poll_step: Callable[[], A | None]) -> A | Iteration | None:
-        """Return the next output of the burst, or else the first one of the next step."""
+    def poll[A: PackedArrival](
+        self, poll_step: Callable[[], A | None], step_stats: Callable[[], Mapping[str, float]]
+    ) -> A | Iteration | None:
+        """Return the next output of the burst, or else the first new one of the next steps."""
         require_released(self._stream, self._held)
-        if not self._waiting:
+        while not self._waiting:
             step = poll_step()
-            if step is None:
-                return None
-            self._place = -1 if step.is_burst else 0
-            if not step.is_burst:
+            if step is None or "output" not in step_stats():
                 return step
-            if not self._load(step):
+            self._number = int(step_stats()["output"])
+            if not step.is_burst and self._number >= (self._next or 0):
+                self._count_output()
+                return step
+            if step.is_burst and not self._load(step):
                 return None
+            while self._waiting and self._number < (self._next or 0):
+                self._waiting.popleft()
+                self._number += 1
+            if not self._waiting:
+                step.release()
         assert self._first is not None
+        self._count_output()
         layout = self._waiting.popleft()
-        self._place += 1
-        self._followers += self._place > 0
         self._held = self._first.repeated(LayoutStep(layout), layout.iteration, self._released)
         self._held.read_stamp()
         return self._held
+
+    def _count_output(self) -> None:
+        missed = "gaps" if self._counts["iterations"] else "missed_before_join"
+        self._counts[missed] += self._number - (self._next or 0)
+        self._counts["iterations"] += 1
+        self._next = self._number = self._number + 1
 
     def _load(self, step: PackedArrival) -> bool:
         """Return False if the writer has died, which the reader's state then shows."""
@@ -81,13 +99,15 @@ class Unpacker:
             self._step.release()
 
     def stats(self, of_steps: Mapping[str, float]) -> Mapping[str, float]:
-        """Return a reader's counters as if each output had had a step of its own."""
-        if not (self._followers or self._waiting):
+        """Return a reader's counters as if each output had had a step of its own.
+
+        The `position` and the `step` of a numbered output are its number. So many outputs are
+        `following` it in its burst.
+        """
+        if not self._counts["iterations"]:
             return of_steps
-        stats = dict(of_steps)
-        stats["iterations"] += self._followers
-        stats["position"] -= len(self._waiting)
-        stats["step"] += self._place
+        latest = (self._next or 0) - 1
+        stats = {**of_steps, **self._counts, "position": latest, "step": latest}
         stats["following"] = len(self._waiting)
         if self._held is not None:
             stats["last_iteration"] = self._held.iteration

@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from workflow.errors import ConfigError
@@ -26,7 +26,6 @@ from workflow.streams.sst.presence import (
     MAX_CONTACT_BYTES,
     WriterState,
     WriterStatusFile,
-    adios_version,
     contact_text,
 )
 
@@ -49,7 +48,8 @@ class Contact:
     text: str = ""
     mark: tuple[int, ...] = ()  # inode and mtime [ns] of the contact file
     late: bool = False  # the stream has started, so readers are admitted at its next step
-    after: int | None = None  # the last iteration that the run has got; see `ReaderStatusFile`
+    wanted: int | None = None  # the number of the output to go on with; see `ReaderStatusFile`
+    version: str = field(default="", compare=False)  # of the writer's ADIOS2, if it is known
 
     def age_s(self) -> float | None:
         """Return the age of the contact file in seconds, or None if there is no file."""
@@ -106,9 +106,7 @@ def read_contact(path: Path | str) -> tuple[Contact | None, str]:
     life = note.life()
     if life in (WriterState.LOST, WriterState.STOPPED, WriterState.CLOSED):
         return None, f"its contact file exists, but its writer is {life.value}"
-    if wrong := version_mismatch(note.version(), adios_version()):
-        return None, wrong
-    return contact, ""
+    return replace(contact, version=note.version()), ""
 
 
 def _read(file: Path) -> tuple[tuple[int, ...], bytes]:
@@ -152,28 +150,12 @@ def contact_problem(text: str) -> str:
     return "" if at <= len(data) else "its address is truncated (possibly still being written)"
 
 
-def version_mismatch(theirs: str, ours: str) -> str:
-    """Return why two ADIOS2 versions cannot share an SST stream; "" if compatible or unknown."""
-    known = [re.match(r"(\d+)\.(\d+)", version) for version in (theirs, ours)]
-    if None in known:
-        return ""
-    old = [(int(m[1]), int(m[2])) < (2, 11) for m in known if m]
-    if old[0] == old[1]:
-        return ""
-    return (
-        f"its writer has ADIOS2 {theirs}, this side {ours}: SST 2.10 is incompatible with 2.11 "
-        "and later. Install the same version on both sides, or use engine bp5"
-    )
-
-
-def explain_hang(seconds: float, version: str) -> str:
-    """Return the message for a hung Open. `version` is the local ADIOS2 version."""
+def explain_hang(seconds: float) -> str:
+    """Return the message for a hung Open."""
     return (
         f"the writer did not answer within {seconds:g} s while the stream was being opened. "
-        "Either its next step takes longer (readers are admitted once per step), it is "
-        "suspended, or it uses another SST version: ADIOS2 2.10 hangs when paired with 2.11 or "
-        f"later, and this side is {version}. Use the same ADIOS2 version on both sides, or engine "
-        "bp5."
+        "Either its next step takes longer (readers are admitted once per step), or it is "
+        "suspended."
     )
 
 

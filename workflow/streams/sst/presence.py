@@ -43,10 +43,22 @@ from workflow.system.processes import (
 )
 
 FOLDER = ".readers"  # suffix of the stream name
+RECORDER = "run-recorder"  # the name of the reader of `source.record`
 POLL_S = 0.02  # the first pause of a writer that waits for a reader
 ADMIT_S = 0.2  # interval between empty steps that admit readers
 MAX_CONTACT_BYTES = 2**16
 STATUS_VERSION = 2  # of a writer's status; the first had neither "version" nor "contact"
+
+
+@functools.cache
+def adios_version() -> str:
+    """Return the installed ADIOS2 version without importing the package."""
+    import importlib.metadata  # slow, and a `Writer` imports this module
+
+    try:
+        return importlib.metadata.version("adios2")
+    except importlib.metadata.PackageNotFoundError:
+        return ""
 
 
 class WriterState(enum.Enum):
@@ -200,17 +212,6 @@ def _writer_state(facts: Mapping[str, Any]) -> WriterState:
     return WriterState.STOPPED if state_code(pid) == "T" else WriterState.ALIVE
 
 
-@functools.cache
-def adios_version() -> str:
-    """Return the installed ADIOS2 version without importing the package."""
-    import importlib.metadata  # slow, and a `Writer` imports this module
-
-    try:
-        return importlib.metadata.version("adios2")
-    except importlib.metadata.PackageNotFoundError:
-        return ""
-
-
 class ReaderPhase(enum.Enum):
     """The connection phase of a reader."""
 
@@ -222,22 +223,25 @@ class ReaderPhase(enum.Enum):
 class ReaderStatusFile:
     """A reader's status file, written by the reader or its helper. Write errors are ignored.
 
-    With `after`, it asks a `billow.Writer` to send the outputs that follow this iteration again.
+    With `wanted`, it asks a `billow.Writer` to send the outputs from this number on again. A writer
+    that waits for a run does not take the run's recorder for it.
     """
 
     file: Path
     pid: int
     born: str | None
-    after: int | None
+    wanted: int | None
 
     @classmethod
-    def of(cls, stream: str, name: str, after: int | None = None) -> ReaderStatusFile:
-        """Return this process's file for a stream's base name. Use one `name` per reader."""
-        pid = os.getpid()
+    def of(
+        cls, stream: str, name: str, wanted: int | None = None, pid: int | None = None
+    ) -> ReaderStatusFile:
+        """Return a local process's file for a stream's base name. Use one `name` per reader."""
+        pid = pid or os.getpid()
         whose = f"{name}.{machine_id()}.{pid}"
         safe = "".join(c if c.isalnum() or c in "-_." else "_" for c in whose)
         file = Path(stream + FOLDER) / safe.lstrip(".")
-        return cls(file=file, pid=pid, born=start_time(pid), after=after)
+        return cls(file=file, pid=pid, born=start_time(pid), wanted=wanted)
 
     def write(self, phase: ReaderPhase) -> None:
         ports = self._connections() if phase is ReaderPhase.INSIDE else []
@@ -245,7 +249,7 @@ class ReaderStatusFile:
         try:
             self.file.parent.mkdir(parents=True, exist_ok=True)
             with replacing(self.file) as new:
-                new.write_text(json.dumps({**facts, "host": machine_id(), "after": self.after}))
+                new.write_text(json.dumps({**facts, "host": machine_id(), "wanted": self.wanted}))
         except OSError:
             return  # unwritable folder: behave like another program's reader
 
@@ -269,7 +273,8 @@ class _ListedReader(NamedTuple):
     phase: ReaderPhase
     watch: ProcessWatch | ConnectionWatch
     ports: set[tuple[int, int]]  # the writer's and its own
-    after: int | None
+    wanted: int | None
+    is_recorder: bool
 
 
 @dataclass
@@ -306,9 +311,9 @@ class ReaderRegistry:
         return self._any(ReaderPhase.INSIDE) and not self.coming()
 
     def requests(self) -> dict[frozenset[tuple[int, int]], int | None]:
-        """Return the `after` of each connected reader, by the ports of its connections."""
+        """Return the `wanted` of each connected reader, by the ports of its connections."""
         inside = (reader for reader in self._scan() if reader.phase is ReaderPhase.INSIDE)
-        return {frozenset(reader.ports): reader.after for reader in inside if reader.watch.lives()}
+        return {frozenset(reader.ports): reader.wanted for reader in inside if reader.watch.lives()}
 
     def count_unlisted_connections(self, contact: str) -> int:
         """Return how many connections to a contact on this host belong to no admitted reader."""
@@ -332,7 +337,10 @@ class ReaderRegistry:
         return time.monotonic() - began
 
     def _any(self, phase: ReaderPhase) -> bool:
-        return any(reader.phase is phase and reader.watch.lives() for reader in self._scan())
+        listed = (reader for reader in self._scan() if reader.phase is phase)
+        if phase is ReaderPhase.INSIDE:
+            listed = (reader for reader in listed if not reader.is_recorder)
+        return any(reader.watch.lives() for reader in listed)
 
     def _scan(self) -> list[_ListedReader]:
         folder = self.stream + FOLDER
@@ -354,7 +362,8 @@ def _read_status_files(folder: Path) -> Iterator[_ListedReader]:
             phase, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
             ports = {(ours, theirs) for ours, theirs in facts.get("ports", ())}
             watch = ProcessWatch(pid, born) if host == machine_id() else ConnectionWatch(ports)
-            yield _ListedReader(ReaderPhase(phase), watch, ports, facts.get("after"))
+            is_recorder = file.name.startswith(f"{RECORDER}.")
+            yield _ListedReader(ReaderPhase(phase), watch, ports, facts.get("wanted"), is_recorder)
         except OSError, ValueError, KeyError, TypeError:
             continue  # it is being removed
 

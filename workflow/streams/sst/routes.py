@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import ipaddress
 import socket
+import struct
 from contextlib import suppress
 from pathlib import Path
 
@@ -13,6 +14,12 @@ from workflow.system.network import address_towards, established_ports, local_ad
 ADDRESS, PORT = 0x98023901, 0x8DF2C994  # attributes of a contact
 NUMBER = 0xC490E7DE  # the engine's attribute CM_CMANAGER_ID
 CONNECT_S = 1.0
+
+# A connection of EVPath begins with the port of its initiator, and a handshake in each direction.
+NO_PORT = bytes(4)
+HANDSHAKE = struct.Struct("=5I")  # the greeting, the sender's ID, and an unused word
+GREETING = (0x434D4800, (1 << 24) + HANDSHAKE.size, 0xFFFFFFFF)  # "CMH", version, no format server
+ANSWERS = 0x80000000  # is set in the ID of the second handshake
 
 
 def integer_attributes(contact: str) -> dict[int, int]:
@@ -46,16 +53,37 @@ def connections_to(contact: str) -> set[tuple[int, int]] | None:
     return {ports for ports in established if ports[0] == port}
 
 
-def is_refused(contact: str) -> bool:
-    """Return whether the host of a contact answers that nothing listens at its port."""
+def local_writer(contact: str) -> int | None:
+    """Return the ID of the process that listens at a contact, if it is visible on this host."""
+    import psutil
+
     address, port = writer_address(contact), integer_attributes(contact).get(PORT)
-    if address is None or port is None:
+    interfaces = psutil.net_if_addrs().values()
+    if address not in {one.address for interface in interfaces for one in interface}:
+        return None
+    listeners = (one for one in psutil.net_connections("tcp4") if one.status == psutil.CONN_LISTEN)
+    return next((one.pid for one in listeners if one.laddr[1:] == (port,)), None)
+
+
+def is_stale(contact: str) -> bool:
+    """Return whether nothing listens at the port of a contact, or another program than its writer.
+
+    A reader's request names an address in the writer's memory, and would crash any other SST
+    process. The handshake that precedes it is harmless, and gives the process's ID.
+    """
+    attributes = integer_attributes(contact)
+    address = writer_address(contact)
+    if address is None or not attributes.keys() >= {PORT, NUMBER}:
         return False
     try:
-        socket.create_connection((address, port), CONNECT_S).close()
+        with socket.create_connection((address, attributes[PORT]), CONNECT_S) as connection:
+            connection.settimeout(None)  # a suspended writer answers once it continues
+            connection.sendall(NO_PORT + HANDSHAKE.pack(*GREETING, 1, 0))
+            answer = connection.recv(HANDSHAKE.size, socket.MSG_WAITALL)
     except OSError as e:
-        return isinstance(e, ConnectionRefusedError)
-    return False
+        return isinstance(e, ConnectionError)
+    expected = attributes[NUMBER] | ANSWERS
+    return len(answer) < HANDSHAKE.size or HANDSHAKE.unpack(answer)[3] != expected
 
 
 def interface_towards(contact: str) -> str | None:

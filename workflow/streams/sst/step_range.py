@@ -10,10 +10,12 @@ from __future__ import annotations
 import json
 import os
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from functools import lru_cache
+from itertools import dropwhile
 from pathlib import Path
+from typing import Any, NamedTuple
 
 from workflow.streams.sst.contact import contact_name
 from workflow.streams.sst.routes import NUMBER, PORT, integer_attributes
@@ -22,6 +24,35 @@ from workflow.system.output_timer import Pace, pace_fields
 SUFFIX = ".steps"
 VERSION = 4  # the first had no "outputs", the second no pace, and the third only a part of it
 OPENINGS = 16  # of the stream, whose outputs the file lists
+
+
+class Bookmark(NamedTuple):
+    """How far a reader has come in the outputs of a `Writer`.
+
+    Attributes:
+        opening: The `opening_of` its contact. Each one counts its outputs from 0.
+        next: The number of the output to go on with.
+        boxes: Of an output.
+    """
+
+    opening: str
+    next: int
+    boxes: int = 1
+
+    def wanted_of(self, opening: str) -> int:
+        """Return the number to ask this opening or a later one for."""
+        return self.next if opening == self.opening else 0
+
+    def outputs_since(self, openings: Mapping[str, int], *, but: str = "") -> int | None:
+        """Count the later outputs in `StepRange.openings`, without those of one opening.
+
+        Returns None if they no longer reach back to this bookmark.
+        """
+        later = dict(dropwhile(lambda item: item[0] != self.opening, openings.items()))
+        if not later:
+            return None
+        later[self.opening] = max(0, later[self.opening] - self.next)
+        return sum(outputs for opening, outputs in later.items() if opening != but)
 
 
 class StepRange:
@@ -33,8 +64,8 @@ class StepRange:
     def __init__(self, stream: Path | str, pace: Callable[[], Pace | None] = lambda: None) -> None:
         self._pace = pace
         self.file = Path(contact_name(stream) + SUFFIX)
-        self._first = self._last = 0
-        self._outputs: dict[str, int] = {}  # by `_opening`
+        self._range: dict[str, int] = {}  # the "first" and the "last" step
+        self._outputs: dict[str, int] | None = None  # by opening; None until the file is taken over
         self._descriptor: int | None = None
         self._size = 0
         self._close: Callable[[], object] = lambda: None
@@ -45,28 +76,33 @@ class StepRange:
         A restart repeats the steps since its restart file. If such files are written regularly,
         the newest one lies in the later half of the range.
         """
-        self._first = self._last = step
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            earlier = json.loads(self.file.read_bytes())
+        earlier = self._stored()
+        self._range = {"first": step, "last": step}
+        with suppress(KeyError, TypeError):
             if step > (earlier["first"] + earlier["last"]) / 2:
-                self._first = earlier["first"]
+                self._range["first"] = earlier["first"]
                 return True
         return False
 
     def extend(self, step: int) -> None:
-        self._last = step
+        self._range["last"] = step
 
     def count(self, contact: str, outputs: int) -> None:
         """Note how many outputs the stream of a contact has been given so far."""
-        self._outputs[_opening(contact)] = outputs
+        if self._outputs is None:
+            stored = self._stored()
+            self._range = {key: stored[key] for key in ("first", "last") if key in stored}
+            self._outputs = self.openings()
+        self._outputs[opening_of(contact)] = outputs
         if len(self._outputs) > OPENINGS:
             del self._outputs[next(iter(self._outputs))]
 
     def save(self) -> None:
         """Overwrite the open file, which costs a metadata server nothing."""
-        steps = {"first": self._first, "last": self._last}
         pace = pace_fields(self._pace())
-        text = json.dumps({"version": VERSION, **steps, "outputs": self._outputs, **pace})
+        text = json.dumps(
+            {"version": VERSION, **self._range, "outputs": self._outputs or {}, **pace}
+        )
         with suppress(OSError):
             if self._descriptor is None:
                 self._descriptor = os.open(self.file, os.O_WRONLY | os.O_CREAT, 0o666)
@@ -82,11 +118,20 @@ class StepRange:
         with suppress(OSError):
             self._close()
 
+    def _stored(self) -> dict[str, Any]:
+        with suppress(OSError, ValueError, TypeError):
+            return dict(json.loads(self.file.read_bytes()))
+        return {}
+
+    def openings(self) -> dict[str, int]:
+        """Read how many outputs the latest openings of the stream were given, oldest first."""
+        with suppress(KeyError, AttributeError, TypeError, ValueError):
+            return {name: int(count) for name, count in self._stored()["outputs"].items()}
+        return {}
+
     def outputs_given(self, contact: str) -> int:
-        """Read how many outputs the stream of a contact has been given; 0 if that is unknown."""
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            return int(json.loads(self.file.read_bytes())["outputs"][_opening(contact)])
-        return 0
+        """Read that for the stream of a contact; 0 if it is unknown."""
+        return self.openings().get(opening_of(contact), 0)
 
     def stored_pace(self, since_s: float = 0.0) -> Pace | None:
         """Read the simulation's pace, unless the file was last written before a `time.time`."""
@@ -97,7 +142,7 @@ class StepRange:
 
 
 @lru_cache(maxsize=OPENINGS)
-def _opening(contact: str) -> str:
+def opening_of(contact: str) -> str:
     """Name a contact by its port and ID, which give no access to the stream."""
     attributes = integer_attributes(contact)
     return f"{attributes.get(PORT)}-{attributes.get(NUMBER)}"

@@ -19,9 +19,10 @@ import contextlib
 import ctypes
 import os
 import socket
-import stat
 import threading
 from collections.abc import Iterator, Mapping
+
+from workflow.system.sockets import duplicate_socket, open_sockets
 
 M_TRIM_THRESHOLD, M_MMAP_MAX = -1, -4  # of mallopt(3)
 LOST_HOST_S = 30  # without an acknowledgement from another host
@@ -106,12 +107,6 @@ class NoDelaySockets:
         self._known = now
 
 
-def duplicate_socket(descriptor: int) -> socket.socket:
-    """Return an object with which to set the options of a socket that others use."""
-    # The flag only keeps Python from applying its default timeout to the shared socket.
-    return socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=os.dup(descriptor))
-
-
 def _detect_lost_host(connection: socket.socket) -> None:
     """Time out a connection to a host that lost power, which would block the stream."""
     if connection.getpeername()[0] != connection.getsockname()[0]:
@@ -135,15 +130,3 @@ def _open_files() -> int:
         return os.stat("/proc/self/fd").st_size  # since Linux 6.2
     except OSError:
         return 0
-
-
-def open_sockets() -> set[tuple[int, int]]:
-    """Return (descriptor, inode) of every socket, or an empty set without /dev/fd."""
-    found = set()
-    with contextlib.suppress(OSError):
-        for name in os.listdir("/dev/fd"):
-            with contextlib.suppress(OSError, ValueError):  # the listing's own descriptor
-                facts = os.fstat(int(name))
-                if stat.S_ISSOCK(facts.st_mode):
-                    found.add((int(name), facts.st_ino))
-    return found

@@ -6,6 +6,7 @@ step in which one changes, such as the time.
 
 from __future__ import annotations
 
+import json
 import logging
 import socket
 import time
@@ -21,15 +22,21 @@ from workflow.data.types import Array, Frame, Missed, Series
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.adios.engine import bindings, error_message, sst_parameters
 from workflow.streams.adios.identity import ReaderId
-from workflow.streams.adios.index import CHANGED, INDEX, build_index, encode_changed, has_holes
+from workflow.streams.adios.index import (
+    CHANGED,
+    HOSTS,
+    INDEX,
+    build_index,
+    encode_changed,
+    has_holes,
+)
 from workflow.streams.adios.ownership import FolderClaim, claim_stream
 from workflow.streams.backpressure import NOBODY
 from workflow.streams.files.bp import checksums
-from workflow.streams.openpmd.layout import build_layout, rank_table
+from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import (
     GROUPS,
     JSON_SUFFIX,
-    RANK_TABLE,
     AttributeSet,
     Encoding,
     GlobalArray,
@@ -165,9 +172,13 @@ class AdiosWriter(WriterContext):
         if self._engine is None:
             raise StreamError("the stream is closed; put() cannot be called after close().")
         # Validate everything first, so that no check fails inside a step.
-        variables = self._stored_variables(layout)
+        variables = {
+            name: array.astype(stored_type(array.dtype, name))
+            for name, array in layout.variables.items()
+        }
         defaults = {} if date is None else {"/date": date}
-        changed = self._attributes.prepare(layout, step=self._puts, defaults=defaults)
+        hosts = [self._hostname if host is None else host for host in layout.hosts]
+        changed = self._attributes.prepare(layout, step=self._puts, defaults=defaults, hosts=hosts)
         self._types.check(variables)
 
         self._await_reader()
@@ -191,17 +202,6 @@ class AdiosWriter(WriterContext):
         self._stats["iterations"] += 1
         self._stats["last_iteration"] = float(layout.iteration)
         self._stats["bytes"] += layout.nbytes
-
-    def _stored_variables(self, layout: Layout) -> dict[str, GlobalArray]:
-        """Return a layout's variables in dtypes that the engine has, and its rank table."""
-        variables = {
-            name: array.astype(stored_type(array.dtype, name))
-            for name, array in layout.variables.items()
-        }
-        if layout.hosts:
-            hosts = [self._hostname if host is None else host for host in layout.hosts]
-            variables[RANK_TABLE] = rank_table(hosts)
-        return variables
 
     def define_attributes(self, attributes: Mapping[str, str]) -> None:
         """Add constant text attributes to the output. Call this before the first step."""
@@ -347,13 +347,15 @@ class AttributeWriter:
         self._known: dict[str, bytes] = {}
         self._static: AttributeSet | None = None  # static attributes already defined
 
-    def prepare(self, layout: Layout, *, step: int, defaults: Mapping[str, Any]) -> dict[str, Any]:
+    def prepare(
+        self, layout: Layout, *, step: int, defaults: Mapping[str, Any], hosts: Sequence[str]
+    ) -> dict[str, Any]:
         """Return the attributes that are new or changed in the writer's iteration `step`."""
         if layout.static is not None and layout.static is self._static:
             attributes = layout.varying
         else:
             attributes = {**defaults, **layout.attributes}
-        contents: dict[str, Any] = {}
+        contents: dict[str, Any] = {HOSTS: json.dumps(hosts)} if hosts else {}
         for name, value in attributes.items():
             contents.update(_content(name, value))
         # Attributes outlast their step, so openPMD records in which step each group was written.

@@ -111,8 +111,9 @@ class Writer:
         chosen = dict(engine_parameters or {})
         if self._live:
             chosen = json.loads(os.environ.get(ENGINE_PARAMETERS, "{}")) | chosen
+            awaits_resume = wait and OUTPUT not in os.environ  # a member ends with its run
             self._writer = SimulationWriter(
-                place, parameters=chosen, awaits_resume=wait, pace=self._timer.pace
+                place, parameters=chosen, awaits_resume=awaits_resume, pace=self._timer.pace
             )
         else:
             reserve_standard_descriptors()

@@ -30,6 +30,7 @@ from workflow.system.process.service import Call
 if TYPE_CHECKING:
     from workflow.streams.writers.bursting import BurstWriter
 
+IDLE_S = 0.5  # between looks for a run that has returned, while the simulation computes
 HURRY = signal.SIGURG  # a hidden helper has it blocked, and any other process ignores it
 
 
@@ -48,12 +49,17 @@ class GatheringService(WriterService):
         from workflow.streams.writers.bursting import BurstWriter  # only the helper loads ADIOS2
 
         _await_predecessor(setup.path)
-        self._writer = BurstWriter(setup.path, parameters=setup.parameters)
+        self._writer = BurstWriter(
+            setup.path, parameters=setup.parameters, kept_bytes=setup.kept_bytes
+        )
         self._is_open = True
         linger_after_parent()
         return self._report()
 
     def serve(self, channel: SharedMemoryChannel) -> None:
+        while self._is_open and not channel.wait(IDLE_S):
+            if self._writer.admit_while_idle():  # its run may need this stream to read another
+                self._publish_rest()
         reply = self.execute(self._gather(channel))
         signal.sigtimedwait([HURRY], 0.0)  # a simulation that still waits sends another
         with suppress(ConnectionError):  # one that has died may have made further calls
@@ -74,7 +80,7 @@ class GatheringService(WriterService):
     def put_layout(self, layout: Layout, discarded: int) -> WriterReport:
         """Publish an output of a new form, after some that were discarded."""
         self._publish_gathered()
-        self._writer.put_gap(discarded)
+        self._writer.skip(discarded)
         self._writer.put_first(layout)
         self._length = 1
         return self._report()
@@ -86,7 +92,7 @@ class GatheringService(WriterService):
         sends that once the run is back, or no longer awaited.
         """
         self._publish_gathered()
-        self._writer.put_gap(discarded)
+        self._writer.skip(discarded)
         self._gathered = followers
         if len(followers) == 1 or self._writer.has_reader():
             self._publish_gathered()
@@ -133,8 +139,8 @@ class GatheringService(WriterService):
 
     def _report(self) -> WriterReport:
         report = super()._report()
-        in_transit = bool(self._gathered) or self._writer.has_bursts_in_transit()
-        own = {"burst_length": self._length, "bursts_in_transit": float(in_transit)}
+        in_transit = bool(self._gathered) or self._writer.has_outputs_in_transit()
+        own = {"burst_length": self._length, "in_transit": float(in_transit)}
         return replace(report, stats={**report.stats, **own})
 
 

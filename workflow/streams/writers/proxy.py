@@ -30,7 +30,10 @@ CHECK_S = 0.05  # interval between the calls of `while_waiting`
 
 @dataclass(frozen=True, kw_only=True)
 class WriterSetup:
-    """The arguments of an `AdiosWriter`, and the constant text `attributes` of its output."""
+    """The arguments of an `AdiosWriter`, and the constant text `attributes` of its output.
+
+    `kept_bytes` is for a `BurstWriter`.
+    """
 
     engine: str
     path: Path | str
@@ -38,6 +41,7 @@ class WriterSetup:
     series: Series | None = None
     encoding: Encoding = "variable_based"
     waits_for_reader: bool = False
+    kept_bytes: int = 0
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     def open(self) -> AdiosWriter:

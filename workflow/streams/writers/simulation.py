@@ -17,7 +17,7 @@ from pathlib import Path
 
 from workflow.errors import StreamBroken, StreamError
 from workflow.streams.openpmd.schema import Layout, VariableTypes
-from workflow.streams.sst.contact import contact_name, writer_note_path
+from workflow.streams.sst.contact import contact_name, contact_problem, writer_note_path
 from workflow.streams.sst.presence import ReaderRegistry, contact_text
 from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import FIRST_RUN, RunNotice, RunStatusFile
@@ -36,6 +36,8 @@ NEW_RUN_S = 10.0  # for another run to announce itself, if the expected one ends
 STOP_S = 5.0  # for connected readers to take an output, after a stop signal
 HUNG_S = 10.0  # for a call without readers; one that leaves at the wrong time can deadlock ADIOS2
 REOPEN_S = 10.0  # between attempts to open a stream, unless it has taken an output since
+KEPT_BYTES = 2**29  # of the latest outputs, for a run that is resumed
+FEW_KEPT_BYTES = 2**25  # the same if no resume is awaited, for a reader that is replaced
 NO_SPACE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
@@ -63,9 +65,12 @@ class SimulationWriter:
         pace: Callable[[], Pace | None] = lambda: None,
     ) -> None:
         self._path = path
-        self._setup = WriterSetup(engine="SST", path=path, parameters=parameters)
         self._needs_reader = str(parameters.get("RendezvousReaderCount")) != "0"
         self._awaits_resume = awaits_resume and self._needs_reader
+        kept_bytes = KEPT_BYTES if self._awaits_resume else FEW_KEPT_BYTES
+        self._setup = WriterSetup(
+            engine="SST", path=path, parameters=parameters, kept_bytes=kept_bytes
+        )
         self._note = RunStatusFile(path)
         self._readers = ReaderRegistry(contact_name(path))
         self._steps = StepRange(path, pace)
@@ -158,7 +163,7 @@ class SimulationWriter:
         self._steps.close()
         with self._surviving_failure():
             if is_complete and self._awaits_resume:
-                self._deliver_bursts(helper)
+                self._deliver_kept(helper)
             is_worth_ending = is_complete or helper.is_idle() or helper.is_open
             if is_worth_ending and self._await_helper(helper, for_run=False):
                 helper.start_ending(is_complete=is_complete)
@@ -167,9 +172,9 @@ class SimulationWriter:
                     helper.abandon()
         return self._helper is not None
 
-    def _deliver_bursts(self, helper: GatheringWriter) -> None:
-        """Wait for a run that lacks a burst, as `put_layout` would have for its single outputs."""
-        while self._await_reply(helper) and helper.stats()["bursts_in_transit"]:
+    def _deliver_kept(self, helper: GatheringWriter) -> None:
+        """Wait for a stopped run that may lack the last outputs."""
+        while self._await_reply(helper) and helper.stats()["in_transit"]:
             if not (self._await_helper(helper, for_run=True) and helper.stats()["has_reader"]):
                 return
             helper.start_flushing()
@@ -193,13 +198,13 @@ class SimulationWriter:
         self._helper = helper = GatheringWriter(self._setup)
         while not helper.is_idle():
             is_new = _modified_at_s(self._path) != earlier_contact
+            is_new = is_new and not contact_problem(contact_text(self._path))
             if self._needs_reader and is_new and status.pid() in (helper.pid, None):
                 break
             self._stops.sleep(0.01, until_readable=helper.fileno())
         self._contact = contact_text(self._path)
-        if self._outputs:
-            self._steps.count(self._contact, self._outputs)
-            self._steps.save()
+        self._steps.count(self._contact, self._outputs)
+        self._steps.save()
 
     def _drop_helper(self) -> None:
         self._steps.close()

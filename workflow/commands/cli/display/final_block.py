@@ -167,7 +167,9 @@ def _data(summary: Summary, noun: str) -> Rows:
     counts = outcome_counts(ledger)
     reasons = Counter({why: n for why, n in ledger["reasons"].items() if not intended_outcome(why)})
     parts = [f"{count} {OUTCOMES[name]}" for name, count in counts.items() if count]
-    if not counts["lost"]:
+    if "uncounted" in ledger:
+        parts.append("an unknown number missed while the run was stopped")
+    elif not counts["lost"]:
         parts.append("none lost")
     unexplained = "" if summary["ledger_closed"] else "; some are NOT accounted for"
     text = f"{counted(ledger['produced'], noun)}: {', '.join(parts)}{unexplained}"
