@@ -21,7 +21,9 @@ from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.partition import ShardGroups
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.members import MemberIngest
+from workflow.ingest.scheduling.mover import FrameMover
 from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.runtime.dispatcher import DriverContext
 from workflow.training.replay.pacing import make_pacing
@@ -61,29 +63,40 @@ def build_ingest(
         )
     else:
         coordinator = partial(IngestCoordinator, start=partial(actors.transform, windows=windows))
-    return coordinator(
-        driver,
-        transforms=config.transforms.model_copy(update={"count": count}),
+    secondary_streams = actors.partners()
+    foreign = config.source.contact is not None
+    in_flight = InFlight(
+        driver.ledger,
+        driver.journal,
         assignment=plan.assignment,
-        live=source.live,
-        silence_s=config.source.stream.idle_timeout_s,
+        prefetch=config.transforms.prefetch,
         shards=actors.groups,
         held_out_every=0 if config.validation.data else config.validation.every,
         held_out_windows=config.validation.windows,
         held_out_last=config.validation.last_outputs,
-        open_deadline_s=config.source.stream.open_timeout_s,
-        describe_producer=source.sign_of_life,
-        secondary_streams=actors.partners(),
-        foreign=config.source.contact is not None,
+        foreign=foreign,
+        joins_streams=bool(secondary_streams),
         ordered=ordered,
-        stores_frames=stores_frames(plan),
+        mover=FrameMover(driver, actors.groups) if stores_frames(plan) else None,
         sample_bytes=packing.sample_bytes(plan.chain),
         repeated_arrays=len(packing.repeated_arrays(plan.chain)),
         check=_contract_check(plan),
         assumptions=assumptions,
         has_spectra=any(supports(stage, HasDetector) for stage in plan.chain),
-        backlog=_allows_backlog(config, inline=inline),
         choice=BoxChoice.of(config, plan.chain),
+    )
+    return coordinator(
+        driver,
+        in_flight,
+        transforms=config.transforms.model_copy(update={"count": count}),
+        assignment=plan.assignment,
+        live=source.live,
+        silence_s=config.source.stream.idle_timeout_s,
+        open_deadline_s=config.source.stream.open_timeout_s,
+        describe_producer=source.sign_of_life,
+        secondary_streams=secondary_streams,
+        foreign=foreign,
+        backlog=_allows_backlog(config, inline=inline),
     )
 
 

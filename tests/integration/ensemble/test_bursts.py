@@ -21,6 +21,7 @@ from workflow.ingest.ensemble.feeds import LayoutOpener, open_layout
 from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.messages import MemberRequest
 from workflow.streams.global_state import GlobalState
+from workflow.streams.openpmd.bursts import MOST_OUTPUTS
 from workflow.streams.openpmd.step import StreamWarnings
 
 
@@ -82,7 +83,7 @@ def test_each_burst_has_the_random_state_of_its_member():
     bursts = first_outputs(partial(feed_of, 1), partial(feed_of, 2))
     np.testing.assert_equal(np.random.get_state(), before)
     for seed, burst in enumerate(bursts, 1):
-        singly = outputs_of(feed_of(seed))[: member_actor.BURST]
+        singly = outputs_of(feed_of(seed))[:MOST_OUTPUTS]
         assert [output.digest for output in burst] == [output.digest for output in singly]
 
 
@@ -103,8 +104,8 @@ def test_bursts_and_blocks_resume_to_the_weights_of_single_trips(tmp_path, monke
     resumed = billow.resume(tmp_path / "a", "limits={}", inline=True)
     assert max(resumed.tables["reduce/block"]["value"]) == 8
 
-    monkeypatch.setattr(member_actor, "BURST", 1)
-    monkeypatch.setattr("workflow.ingest.scheduling.members.BURST", 1)
+    monkeypatch.setattr("workflow.streams.openpmd.bursts.MOST_OUTPUTS", 1)
+    monkeypatch.setattr("workflow.ingest.scheduling.members.MOST_OUTPUTS", 1)
     use_single_steps(monkeypatch)
     singly = billow.run(settings, count, out=tmp_path / "b", inline=True)
     assert same_result(resumed.summary, singly.summary)

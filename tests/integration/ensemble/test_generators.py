@@ -20,11 +20,12 @@ from workflow.driver.folder import make_run_folder
 from workflow.driver.launch import load_plan
 from workflow.driver.run import Run
 from workflow.errors import NodeLost
-from workflow.ingest.actors.member_actor import BURST, MemberActor
+from workflow.ingest.actors.member_actor import MemberActor
 from workflow.ingest.ensemble.feeds import open_layout
 from workflow.ingest.ensemble.history import journal_path
 from workflow.state.journal import read_journal
 from workflow.streams.generator import build_producer
+from workflow.streams.openpmd.bursts import MOST_OUTPUTS
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.system.garbage import collection_paused
@@ -197,8 +198,8 @@ def run_with_deaths(settings, folder, calls, monkeypatch, burst=1):
     monkeypatch.setattr("workflow.ingest.actors.member_actor.QUICK_S", math.inf)
     if burst == 1:
         use_single_steps(monkeypatch)
-    for module in ("actors.member_actor", "scheduling.members"):
-        monkeypatch.setattr(f"workflow.ingest.{module}.BURST", burst)
+    for module in ("streams.openpmd.bursts", "ingest.scheduling.members"):
+        monkeypatch.setattr(f"workflow.{module}.MOST_OUTPUTS", burst)
     return Run(load_plan(settings), make_run_folder(folder, ""), inline=True).go()
 
 
@@ -207,7 +208,7 @@ def run_with_deaths(settings, folder, calls, monkeypatch, burst=1):
     ("burst", "calls"),
     [
         *((1, calls) for calls in [{0}, {1}, {3}, {4}, {2, 3}, {5, 7}, {9}, {13}]),
-        *((BURST, calls) for calls in [{0}, {1}, {3}, {2, 3}]),
+        *((MOST_OUTPUTS, calls) for calls in [{0}, {1}, {3}, {2, 3}]),
     ],
 )
 def test_a_dead_actor_loses_no_output(tmp_path, whole, monkeypatch, burst, calls):

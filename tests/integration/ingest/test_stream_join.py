@@ -20,7 +20,9 @@ from workflow.driver.factory import ActorFactory
 from workflow.driver.planning.plan import plan
 from workflow.driver.source import sources
 from workflow.ingest import chain as chains
+from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.runtime.dispatcher import Dispatcher, DriverContext, RestartBudget
 from workflow.runtime.ray_executor import RayExecutor
 from workflow.state.journal import Journal, read_journal
@@ -76,15 +78,24 @@ class Rig:
             patience_s=60,
         )
         config = self.plan.config
+        in_flight = InFlight(
+            driver.ledger,
+            driver.journal,
+            assignment=self.plan.assignment,
+            prefetch=config.transforms.prefetch,
+            shards=config.parts,
+            held_out_every=5,
+            joins_streams=True,
+            choice=BoxChoice.of(config, self.plan.chain),
+        )
         self.intake = intake = IngestCoordinator(
             driver,
+            in_flight,
             start=nodes.transform,
             transforms=config.transforms,
             assignment=self.plan.assignment,
             live=source.live,
             silence_s=config.source.stream.idle_timeout_s,
-            shards=config.parts,
-            held_out_every=5,
             open_deadline_s=60,
             describe_producer=source.sign_of_life,
             secondary_streams=nodes.partners(),

@@ -31,6 +31,7 @@ from workflow.ingest.messages import (
     OutputId,
     OutputRequest,
 )
+from workflow.streams.openpmd import bursts
 from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.step import take_warnings
 from workflow.streams.sst.contact import Contact
@@ -38,7 +39,6 @@ from workflow.streams.status import OVER
 
 POLL_S = 0.002  # between polls of feeds that have no output
 QUICK_S = 0.05  # samples wait for further outputs only as long as those take less than this
-BURST = 16  # small, quick outputs that are taken from a feed in a row
 
 
 @dataclass
@@ -200,8 +200,8 @@ class MemberActor:
                     self._slow = time.monotonic() - began > QUICK_S
                     if self._slow:
                         break
-                    length = min(BURST, LARGE_BYTES // max(1, opened.size_bytes))
-                    in_burst = len(update.outputs) < length
+                    is_small = opened.size_bytes < LARGE_BYTES  # others need a call each anyway
+                    in_burst = is_small and len(update.outputs) < bursts.longest(opened.size_bytes)
         except BillowError as e:
             update.failure = str(e)
         if update.failure or update.state in OVER:

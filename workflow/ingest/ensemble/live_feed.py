@@ -18,7 +18,7 @@ from workflow.errors import BillowError, NodeLost, OtherGeneration, StreamTimeou
 from workflow.ingest.ensemble.feeds import Output, StreamFeed
 from workflow.ingest.ensemble.idle_helpers import keep_idle_helper, take_idle_helper
 from workflow.streams.adios import guard
-from workflow.streams.openpmd.bursts import MOST_OUTPUTS
+from workflow.streams.openpmd import bursts
 from workflow.streams.openpmd.step import UNFORWARDED, take_warnings
 from workflow.streams.sst.contact import GRACE_S, explain_hang
 from workflow.streams.sst.generations import Generation
@@ -28,7 +28,7 @@ from workflow.system.process.channel import SharedMemoryChannel
 from workflow.system.process.helper import HelperLost, HelperProcess
 from workflow.system.process.service import Service
 
-MAX_BYTES = 2**20  # a reply of this size takes no further output
+COPY_BELOW_BYTES = 2**20  # of a reply, which then need not keep the helper's buffer in use
 START_S = 600.0  # for the imports of a helper, which a parallel file system can delay
 FIRST_PAUSE_S = 1e-3  # between polls of the stream
 
@@ -65,12 +65,12 @@ class FeedService(Service):
 
     def _fill(self, reply: Outputs) -> None:
         backoff = Backoff(FIRST_PAUSE_S)
-        size = 0
-        while len(reply.outputs) < MOST_OUTPUTS and size < MAX_BYTES:
+        length = 1
+        while len(reply.outputs) < length:
             output = self._feed.poll()
             if output is not None:
                 reply.outputs.append(output)
-                size += output.content.nbytes
+                length = bursts.longest(output.content.nbytes)
             elif self._feed.state() in OVER:
                 reply.state = self._feed.state()
                 return
@@ -104,7 +104,7 @@ class LiveFeed:
         self._helper: HelperProcess[FeedService] | None = idle or HelperProcess(
             FeedService,
             environment=self._generation.environment(),
-            copy_below_bytes=MAX_BYTES,
+            copy_below_bytes=COPY_BELOW_BYTES,
             wait=False,
         )
         self._began = time.monotonic()

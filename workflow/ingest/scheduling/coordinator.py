@@ -41,9 +41,6 @@ from workflow.errors import (
     StreamTimeout,
 )
 from workflow.ingest.actors import packing
-from workflow.ingest.assumption_check import AssumptionCheck
-from workflow.ingest.box_choice import BoxChoice
-from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.messages import (
     Admission,
     IterationInfo,
@@ -52,13 +49,10 @@ from workflow.ingest.messages import (
     ReadResult,
     TransformResult,
 )
-from workflow.ingest.partition import ShardGroups
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.in_flight import SKIPPED, InFlight
 from workflow.ingest.scheduling.iteration import InFlightIteration
 from workflow.ingest.scheduling.leases import Leases
-from workflow.ingest.scheduling.mover import FrameMover
-from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.ingest.scheduling.readers import STUCK_S, Lease, ReaderState
 from workflow.ingest.scheduling.stream_join import BEHIND_S, SecondaryStream, StreamJoin
 from workflow.runtime.dispatcher import TURN_S, DriverContext
@@ -83,27 +77,17 @@ class IngestCoordinator:
 
     Args:
         driver: The run's shared services.
+        in_flight: Keeps the iterations from their assignment on.
         start: Starts the transform actor of this name.
         transforms: The number of actors, their timeout and the prefetch limit.
         assignment: Assigns the boxes of an iteration to the actors.
         live: Whether unread data disappears with the producer, as it does over SST.
         silence_s: Time without progress after which the stream counts as stalled.
-        shards: The replay shards, or their number if each has its own server.
-        held_out_every, held_out_windows: See `HeldOutSelector`.
-        held_out_last: See `NewestOutputs`.
         open_deadline_s: Timeout for opening the stream.
         describe_producer: Returns the producer's status, for error messages.
         secondary_streams: The streams to join with the main stream.
         foreign: Whether the writer was started outside this run.
-        ordered: The stages from the time window on, if the chain has one.
-        stores_frames: Whether large arrays go to the object store; see `packing`.
-        sample_bytes: The size of a sample, if the chain determines it.
-        repeated_arrays: How many arrays need a slot of their own; see `packing`.
-        check: Holds the iterations to the model's contract.
-        assumptions: Holds them to the config's assumptions.
-        has_spectra: Whether samples have radiation, which is summed between two outputs.
         backlog: Whether more small outputs than the prefetch limit may wait for replay.
-        choice: Chooses the boxes to read, if not all are.
 
     Attributes:
         readers: The state of each transform actor, by name.
@@ -115,29 +99,18 @@ class IngestCoordinator:
     def __init__(
         self,
         driver: DriverContext,
+        in_flight: InFlight,
         *,
         start: Callable[[str], tuple[ActorHandle, ActorFuture]],
         transforms: TransformsConfig,
         assignment: Assignment,
         live: bool,
         silence_s: float,
-        shards: int | ShardGroups,
-        held_out_every: int,
         open_deadline_s: float,
         describe_producer: Callable[[], str],
         secondary_streams: Sequence[SecondaryStream] = (),
         foreign: bool = False,
-        ordered: OrderedStages | None = None,
-        stores_frames: bool = False,
-        sample_bytes: int | None = None,
-        repeated_arrays: int = 0,
-        check: ContractCheck | None = None,
-        assumptions: AssumptionCheck | None = None,
-        has_spectra: bool = False,
         backlog: bool = False,
-        choice: BoxChoice | None = None,
-        held_out_windows: int | None = None,
-        held_out_last: int = 0,
     ) -> None:
         self._executor = driver.executor
         self._dispatcher = driver.dispatcher
@@ -153,29 +126,9 @@ class IngestCoordinator:
         self._timeout_s = transforms.timeout_s
         self._open_deadline_s = open_deadline_s
         self._describe_producer = describe_producer
-        groups = ShardGroups.of(shards)
         self._known_pieces: dict[str, Source] = {}  # see `packing.unpack`
         self.readers: dict[str, ReaderState] = {}
-        self.in_flight = InFlight(
-            driver.ledger,
-            driver.journal,
-            assignment=assignment,
-            transforms=transforms,
-            shards=groups,
-            held_out_every=held_out_every,
-            held_out_windows=held_out_windows,
-            held_out_last=held_out_last,
-            foreign=foreign,
-            joins_streams=bool(secondary_streams),
-            ordered=ordered,
-            mover=FrameMover(driver, groups) if stores_frames else None,
-            sample_bytes=sample_bytes,
-            repeated_arrays=repeated_arrays,
-            check=check,
-            assumptions=assumptions,
-            has_spectra=has_spectra,
-            choice=choice,
-        )
+        self.in_flight = in_flight
         self._leases = Leases(
             self.in_flight,
             assignment,
@@ -226,6 +179,7 @@ class IngestCoordinator:
         self.status.begin(stream)
         self._producer_absent = self.iterations > 0
         self.in_flight.begin(stream)
+        self._leases.forget_deal()
         self.stream_join.note_main_contact(None)
         self.stream_join.begin()
         for reader in self.readers.values():
@@ -459,7 +413,7 @@ class IngestCoordinator:
                 leases = readers.pending_leases(self.readers.values())
                 if any(lease.hosts != eligible for lease in leases):
                     continue  # their readers may have divided it differently
-                self.in_flight.assign(info, eligible)
+                self._leases.note_deal(self.in_flight.assign(info, eligible), eligible)
                 self.stream_join.add(info.number)  # may drop it before its boxes are read
                 self._producer_absent = False
             self._read(reader, info, repeated=repeated)
@@ -468,6 +422,7 @@ class IngestCoordinator:
         """Have a reader read its boxes of the iteration that it holds, and release it."""
         hosts = {name: other.host for name, other in self.readers.items()}
         request = self.in_flight.request_for(info, reader.name, hosts)
+        self._leases.note_request(request)
         if repeated:
             request.boxes = []
         reader.held = None
@@ -611,7 +566,7 @@ class IngestCoordinator:
         """Record the assignment that a reader has followed, and count what others cannot read."""
         lease = reader.last_lease
         assert lease is not None
-        self.in_flight.assign(info, lease.hosts)
+        self._leases.note_deal(self.in_flight.assign(info, lease.hosts), lease.hosts)
         for name in lease.hosts:
             other = self.readers.get(name)
             if other is None or name in lease.lost:
@@ -629,6 +584,7 @@ class IngestCoordinator:
         if not self.in_flight.order.first:  # a `Writer` lists its opening only after its contact
             self._count_since_bookmark()
         reader.position = self.in_flight.arrived(info)
+        self._leases.note_arrival(info)
         self.in_flight.lose_skipped(reader.name, reader.position)
         reader.last_iteration = info.number
         reader.unreadable = 0
@@ -750,6 +706,7 @@ class IngestCoordinator:
             for lease in readers.pending_leases(self.readers.values()):
                 lease.lost.setdefault(reader.name, str(error))
         candidates = readers.takeover_candidates(self.readers.values())
+        self._leases.forget_deal()
         self.in_flight.reassign(
             reader.name,
             str(error),

@@ -7,7 +7,8 @@ as lost, with the reason. Iterations without pending boxes are released oldest f
 of samples does not depend on the speed of the readers.
 
 With secondary streams, readers first copy their boxes, and compute samples once the records of all
-streams are available. See `stream_join`.
+streams are available. See `stream_join`. For the boxes of each reader, see `dealing`, and for what
+a resumed run skips, `rereading`.
 """
 
 from __future__ import annotations
@@ -15,13 +16,11 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from fractions import Fraction
-from itertools import islice, pairwise, takewhile
+from dataclasses import replace
+from itertools import pairwise, takewhile
 from operator import attrgetter
 from typing import Any
 
-from workflow.config.schema import TransformsConfig
 from workflow.data.contract import DataContract
 from workflow.data.contract.ranges import widened
 from workflow.data.progressions import Progressions
@@ -29,12 +28,12 @@ from workflow.data.protocols import Assignment
 from workflow.data.types import QUIET, Array, Box, Dropped, Key
 from workflow.data.windows import GAP
 from workflow.errors import ConfigError
-from workflow.ingest import assignments, partition, sketches
-from workflow.ingest.activity import Activity, planes_of
+from workflow.ingest import partition, sketches
+from workflow.ingest.activity import Activity
 from workflow.ingest.actors import packing
 from workflow.ingest.actors.transform_actor import BY_CHOICE
 from workflow.ingest.assumption_check import AssumptionCheck, Output, state_of
-from workflow.ingest.box_choice import MEASURED, BoxChoice, unread_rows
+from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.contracts import ContractCheck
 from workflow.ingest.descriptors import SketchHistory
 from workflow.ingest.holding_out import HeldOutSelector, NewestOutputs
@@ -46,11 +45,13 @@ from workflow.ingest.messages import (
     TransformResult,
 )
 from workflow.ingest.sample_table import boxes_in
+from workflow.ingest.scheduling.dealing import BoxDealer, Hosts
 from workflow.ingest.scheduling.iteration import InFlightIteration
 from workflow.ingest.scheduling.mover import FrameMover, Moves
 from workflow.ingest.scheduling.ordered import OrderedStages
 from workflow.ingest.scheduling.outcomes import BY_STREAM_JOIN, OutcomeLog
 from workflow.ingest.scheduling.reconcile import ArrivalOrder, stream_generation
+from workflow.ingest.scheduling.rereading import ConsumedIterations
 from workflow.ingest.scheduling.window_jobs import OrderedResult
 from workflow.state.box_sets import BoxSet
 from workflow.state.journal import Journal
@@ -63,30 +64,6 @@ PARTIAL = "the first spectrum after a restart may cover too few steps"
 DUPLICATED = "discarded with a result that duplicated another reader's boxes"
 SKIPPED = "the stream skipped it"
 
-SHARED_CALL_BYTES = 2**26  # larger outputs get a call each, which frees the reader's buffer
-FINGERPRINTS = 1000  # that are kept; more than the iterations that wait for replay
-
-Hosts = Mapping[str, str | None]  # reader -> its machine
-
-
-@dataclass(kw_only=True)
-class SteadyDeal:
-    """The latest iterations, as far as they were all assigned to the same readers.
-
-    Attributes:
-        hosts: Those of the readers.
-        since: The position of the first iteration.
-        until: That of the last.
-        largest_share: Of the boxes of the last iteration that has any, for one reader.
-        lists: The most replay servers that one request had samples for.
-    """
-
-    hosts: Hosts
-    since: int
-    until: int
-    largest_share: Fraction = Fraction(1)
-    lists: int = 1
-
 
 class InFlight:
     """Assigns boxes, records their results, and queues finished iterations in `ready`.
@@ -95,7 +72,7 @@ class InFlight:
         ledger: Receives the outcome of each box.
         journal: The run's journal.
         assignment: Assigns the boxes of an iteration to the readers.
-        transforms: The prefetch limit, and the limit of boxes per actor.
+        prefetch: The number of iterations that may wait for replay.
         shards: The replay shards, or their number if each has its own server.
         held_out_every, held_out_windows: See `HeldOutSelector`.
         held_out_last: See `NewestOutputs`.
@@ -108,7 +85,7 @@ class InFlight:
         check: Holds the iterations to the model's contract.
         assumptions: Holds them to the config's assumptions.
         has_spectra: Whether samples have radiation, which is summed between two outputs.
-        choice: Chooses the boxes to read. By default it follows from `transforms` alone.
+        choice: Chooses the boxes to read. By default, all are.
 
     Attributes:
         groups: Who receives each of a reader's lists: a replay server, or a holder of windows.
@@ -122,7 +99,7 @@ class InFlight:
         iterations: How many were assigned since the run started or resumed.
         earlier: How many were before it resumed.
         usual_slots: The slots for the latest iteration that had usable records; see `packing`.
-        steady_deal: None before the first assignment, and after boxes were reassigned.
+        stored_bytes: What the latest iteration had in slots, at most.
         read_s: Time that the actors spent reading, summed over them.
         compute_s: Time spent in transforms.
         idle_s: Time for which the actors found no iteration.
@@ -134,7 +111,7 @@ class InFlight:
         journal: Journal,
         *,
         assignment: Assignment,
-        transforms: TransformsConfig,
+        prefetch: int,
         shards: int | partition.ShardGroups,
         held_out_every: int,
         held_out_windows: int | None = None,
@@ -152,14 +129,8 @@ class InFlight:
     ) -> None:
         self._ledger = ledger
         self._journal = journal
-        self._dealer = assignments.Dealer(assignment)
-        if choice is None and transforms.boxes_per_actor:
-            choice = BoxChoice(
-                per_reader=transforms.boxes_per_actor, readers=transforms.count, seed=0
-            )
-        self._choice = choice
-        self._activity = Activity()
-        self._prefetch = transforms.prefetch
+        self._dealer = BoxDealer(assignment, choice, assumptions)
+        self._prefetch = prefetch
         servers = partition.ShardGroups.of(shards)
         self.groups = servers if ordered is None else ordered.holders
         self.shards = servers.shards
@@ -189,9 +160,7 @@ class InFlight:
         self.iterations = 0
         self.earlier = 0
         self.usual_slots: int | None = None
-        self._stored_bytes = 0  # that the latest iteration had in slots, at most
-        self._burst_length = 1  # of the latest burst
-        self._following = 0  # iterations of it that are yet to arrive
+        self.stored_bytes = 0
         self._kept_bytes = 0  # in the samples of the latest finished one
         self.read_s = 0.0
         self.compute_s = 0.0
@@ -206,7 +175,7 @@ class InFlight:
         if not self.is_other_file():  # whose iterations the new stream reads again
             for key in self.order.unassigned():
                 self._ledger.produced(key)
-        previous = self.order.hand_over(self._highest)
+        previous = self.order.hand_over(self._consumed.highest)
         self._reset(stream)
         self.order.follow(previous)
 
@@ -220,28 +189,12 @@ class InFlight:
             self._has_spectra and self._foreign and stream_generation(stream) > 1
         )
         self.newest = -1
-        self.steady_deal: SteadyDeal | None = None
-        self._assigned = Progressions()  # iteration numbers, including those before a resume
-        self._highest = -1  # of those
-        self._skip_until = -1  # a resumed run skips everything up to this iteration
-        self._recent: deque[int] = deque(maxlen=1000)  # finished iterations
-        self._fingerprints: dict[int, tuple[int, int]] = {}  # of the latest, by iteration
-        self._to_repeat: list[int] = []  # the iteration, box and checksum that a resume reads again
-        self._consumed: set[int] = set()  # the first and the last iteration before a resume
-        self._replayed: dict[int, int] = {}  # ordinals of those that stateful stages see again
-        self._has_other_values = False  # in `_to_repeat`
+        self._consumed = ConsumedIterations()
 
     def arrived(self, info: IterationInfo) -> int:
         """Record an iteration that a reader found, and return its position in the stream."""
-        position = self.order.report(info)
-        if not self._following:
-            self._burst_length = 1 + info.following
-        self._following = info.following
-        if info.number <= self._skip_until:
-            self._assigned.add(info.number)
-        if info.number >= self._skip_until:
-            self._skip_until = -1  # lower numbers from now on are new iterations
-        return position
+        self._consumed.arrived(info.number)
+        return self.order.report(info)
 
     # ------------------------------------------------------------ queries
 
@@ -254,7 +207,7 @@ class InFlight:
 
     def is_new(self, number: int) -> bool:
         """Return whether an iteration has not been assigned yet."""
-        return number not in self._assigned
+        return number not in self._consumed
 
     def is_other_file(self) -> bool:
         """Return whether a resumed run's file does not begin with what the run has consumed.
@@ -263,8 +216,7 @@ class InFlight:
         """
         if self.begun or not self.reads_one_file or self.order.unreadable_count:
             return False
-        lacks_some = any(number not in self.order.first for number in self._consumed)
-        return self._has_other_values or (lacks_some and len(self.order.first) > 0)
+        return self._consumed.is_of_another_source(self.order.first)
 
     def pending(self) -> list[InFlightIteration]:
         """Return the assigned but unfinished iterations, oldest first."""
@@ -289,14 +241,11 @@ class InFlight:
 
     def awaits_activity(self) -> bool:
         """Return whether the next iteration's boxes depend on planes that are yet to be summed."""
-        ordinal = self._next_ordinal()
-        if self._choice is None or ordinal < MEASURED or self._choice.drawn_at(ordinal) != ordinal:
-            return False
-        return any(one.planes and one.waiting for one in self._pending.values())
+        return self._dealer.awaits_activity(self._next_ordinal(), self._pending.values())
 
     def allows_leases(self) -> bool:
         """Return whether a reader needs nothing from the driver but its boxes; see `leases`."""
-        takes_all_boxes = self._choice is None and not self.joins_streams
+        takes_all_boxes = self._dealer.choice is None and not self.joins_streams
         slots_are_known = self._mover is None or self.usual_slots is not None
         is_steady = self.begun and not (self.is_closing or self._next_is_partial)
         return is_steady and takes_all_boxes and slots_are_known
@@ -304,16 +253,7 @@ class InFlight:
     @property
     def result_bytes(self) -> int:
         """The size of what the readers return for one iteration, going by the latest."""
-        return max(self._stored_bytes, self._kept_bytes)
-
-    def sole_reader_limit(self) -> int:
-        """Return how many iterations a sole reader may process without an assignment."""
-        if not self.allows_leases():
-            return 0
-        room = self._prefetch - len(self.ready) - len(self._pending)
-        if room > 0:  # a burst counts as one iteration, and is in memory anyway
-            room += self._burst_length - 1
-        return min(room, 1 + SHARED_CALL_BYTES // max(1, self._stored_bytes))
+        return max(self.stored_bytes, self._kept_bytes)
 
     def unread(self) -> list[Key]:
         """Return the boxes that readers have seen and that have no outcome yet."""
@@ -341,29 +281,26 @@ class InFlight:
             shards=partition.shards_of(self.stream, info.number, boxes, self.shards),
             bytes=ByteCounts(offered=info.size_bytes),
             position=self.order.report(info),
-            highest_before=self._highest,
+            highest_before=self._consumed.highest,
             member=info.member,
             ordinal=ordinal,
         )
         self._pending[info.number] = iteration
         if self._mover is not None and boxes and (self.joins_streams or info.usable):
             self.usual_slots = self._slots_for(info) + self._repeated_arrays
-            self._stored_bytes = info.size_bytes if self.usual_slots else 0
+            self.stored_bytes = info.size_bytes if self.usual_slots else 0
             iteration.slots_per_box = self.usual_slots / len(boxes)
         self.order.assigned(info.number)
-        self._assigned.add(info.number)
+        self._consumed.assigned(info.number)
         self.iterations += 1
         self.begun = True
         self.records = info.records
         self.newest = info.number
-        self._highest = max(self._highest, info.number)
-        chosen, iteration.begins_turn = self._choose(info, ordinal)
-        if info.usable and info.member is None:
-            self._plan_planes(iteration, chosen)
-        self._plan_examination(iteration, chosen)
-        self._assign_boxes(iteration, chosen, readers)
-        self._skip_unassigned(iteration, boxes)
-        self._note_deal(iteration, readers)
+        if unread := self._dealer.deal_new(iteration, info, readers):
+            iteration.ended.update(box.index for box in unread)
+            self.outcomes.discarded(
+                [Dropped(key=iteration.key(box), by=BY_CHOICE, reason=OVER_LIMIT) for box in unread]
+            )
         if info.usable and not self.joins_streams:
             self._hold_out_or_drop(iteration)
         self._journal.write(
@@ -377,15 +314,6 @@ class InFlight:
         )
         self.release_finished()  # an iteration without boxes has nothing to wait for
         return iteration
-
-    def _note_deal(self, iteration: InFlightIteration, readers: Hosts) -> None:
-        position = iteration.position
-        if self.steady_deal is None or self.steady_deal.hosts != readers:
-            self.steady_deal = SteadyDeal(hosts=readers, since=position, until=position)
-        self.steady_deal.until = max(self.steady_deal.until, position)
-        if iteration.waiting:
-            most_boxes = max(map(len, iteration.waiting.values()))
-            self.steady_deal.largest_share = Fraction(most_boxes, len(iteration.shards))
 
     def _slots_for(self, info: IterationInfo) -> int:
         """Return the number of objects for the large arrays of a whole iteration."""
@@ -419,75 +347,18 @@ class InFlight:
         """Count the usable outputs, or all if a join shows only later which of them are."""
         return self.earlier + self.iterations if self.joins_streams else self._held_out.seen
 
-    def _choose(self, info: IterationInfo, ordinal: int) -> tuple[Sequence[Box], bool]:
-        """Return the boxes to read, and whether their turn begins with this iteration."""
-        choice = self._choice
-        if choice is None:
-            return info.boxes, False
-        boxes = choice.candidates(info.boxes)
-        empty = choice.empty_places([box.empty_species for box in boxes])
-        activity = self._activity.before(choice.drawn_at(ordinal))
-        places = choice.places(len(boxes), ordinal, info.member, empty, activity)
-        return [boxes[place] for place in places], choice.begins_turn(len(boxes), ordinal)
-
-    def _plan_planes(self, iteration: InFlightIteration, chosen: Sequence[Box]) -> None:
-        """Divide the planes among the chosen boxes, if the activity is to be measured."""
-        choice, tiles, ordinal = self._choice, iteration.boxes, iteration.ordinal
-        if choice is None or not choice.measures(len(tiles), ordinal) or not tiles[0].domain:
-            return
-        self._activity.forget(ordinal)
-        planes = planes_of(tiles, turn=(ordinal + MEASURED) // choice.turn)
-        iteration.planes = {box.index: planes[i :: len(chosen)] for i, box in enumerate(chosen)}
-
-    def _plan_examination(self, iteration: InFlightIteration, chosen: Sequence[Box]) -> None:
-        """Divide the other boxes among the chosen ones, if the assumptions are to be checked."""
-        if self._assumptions is None or not 0 < len(chosen) < len(iteration.boxes):
-            return
-        ordinal, member = iteration.ordinal, iteration.member
-        iteration.is_whole = self._assumptions.examines(chosen[0], ordinal, member)
-        if iteration.is_whole:
-            rows = unread_rows(iteration.boxes, chosen)
-            iteration.examined = {box.index: rows[i :: len(chosen)] for i, box in enumerate(chosen)}
-
-    def _deal(
-        self, boxes: Sequence[Box], readers: Hosts, number: int
-    ) -> Mapping[str, Sequence[Box]]:
-        by_reader = self._dealer.deal(boxes, readers, iteration=number)
-        return by_reader if self._choice is None else self._choice.levelled(by_reader)
-
-    def _assign_boxes(
-        self, iteration: InFlightIteration, boxes: Sequence[Box], readers: Hosts
-    ) -> None:
-        """Add boxes to the readers' assignments."""
-        for reader, added in self._deal(boxes, readers, iteration.number).items():
-            if added:
-                earlier = iteration.waiting.get(reader, ())
-                iteration.waiting[reader] = sorted([*earlier, *added], key=attrgetter("index"))
-
-    def _skip_unassigned(self, iteration: InFlightIteration, boxes: Sequence[Box]) -> None:
-        if self._choice is None:
-            return
-        kept = {box.index for own in iteration.waiting.values() for box in own}
-        excess = sorted((box for box in boxes if box.index not in kept), key=attrgetter("index"))
-        iteration.ended.update(box.index for box in excess)
-        self.outcomes.discarded(
-            [Dropped(key=iteration.key(box), by=BY_CHOICE, reason=OVER_LIMIT) for box in excess]
-        )
-
     def request_for(self, info: IterationInfo, reader: str, readers: Hosts) -> TransformRequest:
         """Return what a reader is to do with the iteration that it holds."""
         iteration = self._pending.get(info.number)
         if iteration is not None:
-            request = iteration.request_for(reader, self.groups)
-            if self.steady_deal is not None:
-                self.steady_deal.lists = max(self.steady_deal.lists, len(request.groups))
-            return request
-        if info.number not in self._replayed or self.joins_streams:
-            again = [box for box in info.boxes if [info.number, box.index] == self._to_repeat[:2]]
+            return iteration.request_for(reader, self.groups)
+        consumed = self._consumed
+        if info.number not in consumed.replayed or self.joins_streams:
+            again = [b for b in info.boxes if [info.number, b.index] == consumed.to_repeat[:2]]
             return TransformRequest(iteration=info.number, boxes=again, shards={}, read_only=True)
         # Stateful stages see it again. Its samples are discarded, so they need no shard or moments.
-        chosen, _ = self._choose(info, self._replayed[info.number])
-        boxes = self._deal(chosen, readers, info.number).get(reader, ())
+        deal = self._dealer.deal_again(info, consumed.replayed[info.number], readers)
+        boxes = deal.get(reader, ())
         return TransformRequest(iteration=info.number, boxes=boxes, shards={}, held_out=True)
 
     # ------------------------------------------------------------ results
@@ -519,12 +390,11 @@ class InFlight:
             self._check_repeated(result)
             return
         if result.fingerprint and not (iteration.member or self.joins_streams):
-            known = self._fingerprints.get(iteration.number, result.fingerprint)
-            self._fingerprints[iteration.number] = min(known, result.fingerprint)
+            self._consumed.read(iteration.number, result.fingerprint)
         iteration.bytes += ByteCounts(read=result.read_bytes)
         iteration.evidence += result.evidence
         if result.plane_sums is not None:
-            self._activity.add(iteration.ordinal, result.plane_sums)
+            self._dealer.activity.add(iteration.ordinal, result.plane_sums)
 
         # A pack cannot be split, so one sample that another reader delivered rules out all of it.
         made = result.made.boxes
@@ -548,13 +418,12 @@ class InFlight:
 
     def _check_repeated(self, result: TransformResult) -> None:
         """Keep time windows from joining two simulations, if a resumed source has other values."""
-        if (
-            not result.fingerprint
-            or [result.iteration, result.fingerprint[0]] != self._to_repeat[:2]
-        ):
+        if not result.fingerprint:
             return
-        self._has_other_values = result.fingerprint[1] != self._to_repeat[2]
-        if self._has_other_values and not self.is_other_file():
+        if (
+            self._consumed.differs(result.iteration, result.fingerprint)
+            and not self.is_other_file()
+        ):
             log.warning(
                 "The source does not repeat its outputs: iteration %d has other values than before "
                 "the resume. No time window or static field spans the change. A generator should "
@@ -565,7 +434,6 @@ class InFlight:
                 self.ordered.windows.forget_simulation()
             if self._assumptions is not None:
                 self._assumptions.forget_simulation()
-        self._to_repeat = []
 
     # ------------------------------------------------------------ boxes without a result
 
@@ -601,7 +469,6 @@ class InFlight:
             rereads: Whether a replacement of the same name starts at the first iteration. It gets
                 the remaining boxes, but only once, as they may be what crashes readers.
         """
-        self.steady_deal = None
         for iteration in self._pending.values():
             boxes = iteration.remove_reader(reader)
             behind = {
@@ -616,7 +483,7 @@ class InFlight:
             if not (boxes and behind):
                 self._lose(iteration, boxes, reader, why)
                 continue
-            self._assign_boxes(iteration, boxes, behind)
+            self._dealer.add(iteration, boxes, behind)
             self._journal.write(
                 "stream/redeal",
                 step=iteration.number,
@@ -672,10 +539,8 @@ class InFlight:
             if iteration.parameters and iteration.made and not iteration.held_out:
                 self._ranges = widened(self._ranges, iteration.parameters)
             del self._pending[iteration.number]
-            self._recent.append(iteration.number)
+            self._consumed.finished(iteration.number)
             self._kept_bytes = iteration.bytes.kept
-            if len(self._fingerprints) > FINGERPRINTS:
-                del self._fingerprints[next(iter(self._fingerprints))]
             self.outcomes.count_bytes(iteration.bytes, iteration.number, self.stream)
             if not iteration.unmatched:
                 count = 0 if iteration.member else self.waiting.count_at(iteration.ordinal)
@@ -800,21 +665,20 @@ class InFlight:
         finished = [*inserted, *self.ready, *self.waiting]
         ahead = [*finished, *self.pending()]  # of replay
         stream = self.stream
-        after = self._highest
+        after = self._consumed.highest
         if ahead:
             stream = ahead[0].stream
             after = ahead[0].highest_before
         to_reread = [iteration.number for iteration in ahead if iteration.stream == stream]
         chosen = sum(iteration.held_out is not None and not iteration.member for iteration in ahead)
         visited = next((one.visited_before for one in ahead if one.visited_before), None)
-        covered = [n for n in self._fingerprints if n <= after and n not in to_reread]
-        last = max(covered, default=None) if stream == self.stream else None
+        last = after if stream == self.stream else -1
         return {
-            "fingerprint": self._to_repeat if last is None else [last, *self._fingerprints[last]],
+            "fingerprint": self._consumed.fingerprint(last, to_reread),
             "stream": stream,
             "after": after,
             "ahead": to_reread,
-            "recent": [number for number in self._recent if number not in to_reread],
+            "recent": self._consumed.recent(to_reread),
             "iterations": self.earlier + self.iterations - len(ahead),
             "held_out": self._held_out.state(ahead=chosen, visited=visited),
             "bytes_ahead": vars(sum((iteration.bytes for iteration in finished), ByteCounts())),
@@ -834,7 +698,7 @@ class InFlight:
         windows: Callable[[], Mapping[str, Array]] = dict
         if self.ordered is not None:
             windows = (first and first.windowed and first.windowed.before) or self.ordered.state()
-        measured = {"sketches": history.state(), "activity": self._activity.state()}
+        measured = {"sketches": history.state(), "activity": self._dealer.activity.state()}
         if self._assumptions is not None:
             tracks = self._assumptions.tracks
             if first is not None and first.tracks_before is not None:
@@ -845,7 +709,7 @@ class InFlight:
     def load_ordered_state(self, arrays: Mapping[str, Array]) -> None:
         """Restore an `ordered_state`."""
         self._history = SketchHistory.from_state(under("sketches/", arrays))
-        self._activity = Activity(under("activity/", arrays))
+        self._dealer.activity = Activity(under("activity/", arrays))
         if self._assumptions is not None:
             self._assumptions.load_state(under("assumptions/", arrays))
         if self.ordered is not None:
@@ -863,18 +727,11 @@ class InFlight:
         self.order.counts_before_join = not keys
         self._resumed = True
         if position["stream"] == self.stream:
-            self._to_repeat = position["fingerprint"]
-            self._highest = position["after"]
-            self._skip_until = position["after"]
             in_ledger = {key.iteration for key in keys if key.stream == self.stream}
-            self._assigned = Progressions(in_ledger.union(position["recent"]))
-            self._recent.extend(position["recent"])
-            if in_ledger and self._recent:
-                self._consumed = {min(in_ledger), self._recent[-1]}
+            self._consumed.resume(position, in_ledger)
         self.earlier = position["iterations"]
         self._held_out.load_state(position["held_out"])
-        latest = enumerate(islice(reversed(self._recent), history), 1)
-        self._replayed = {number: max(0, self._next_ordinal() - back) for back, number in latest}
+        self._consumed.replay_last(history, self._next_ordinal())
         self.read_s = position["read_s"]
         self.compute_s = position["compute_s"]
 

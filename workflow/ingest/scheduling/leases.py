@@ -14,16 +14,40 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
+from dataclasses import dataclass
+from fractions import Fraction
 
 from workflow.data.protocols import Assignment
 from workflow.ingest import assignments
-from workflow.ingest.messages import Share
+from workflow.ingest.messages import IterationInfo, Share, TransformRequest
+from workflow.ingest.scheduling.dealing import Hosts
 from workflow.ingest.scheduling.in_flight import InFlight
+from workflow.ingest.scheduling.iteration import InFlightIteration
 from workflow.ingest.scheduling.readers import POLL_WAIT_S, Lease, ReaderState
 
 LONGEST = 16  # iterations, if there are several readers
+SOLE_BYTES = 2**26  # larger outputs get a call each, which frees the reader's buffer
 LEASE_BYTES = 2**24  # that one of them may return; larger outputs take longer than their calls
 WAIT_S_PER_READER, LONGEST_WAIT_S = 0.1, 2.0  # for the iterations of a lease to arrive
+
+
+@dataclass(kw_only=True)
+class SteadyDeal:
+    """The latest iterations, as far as they were all assigned to the same readers.
+
+    Attributes:
+        hosts: Those of the readers.
+        since: The position of the first iteration.
+        until: That of the last.
+        largest_share: Of the boxes of the last iteration that has any, for one reader.
+        lists: The most replay servers that one request had samples for.
+    """
+
+    hosts: Hosts
+    since: int
+    until: int
+    largest_share: Fraction = Fraction(1)
+    lists: int = 1
 
 
 class Leases:
@@ -53,12 +77,40 @@ class Leases:
         if type(assignment).__module__ != assignments.__name__:
             self._longest = 0
         self._longest_wait_s = min(LONGEST_WAIT_S, timeout_s / 2)
+        self._deal: SteadyDeal | None = None
+        self._burst_length = 1  # of the latest burst
+        self._following = 0  # iterations of it that are yet to arrive
+
+    def note_arrival(self, info: IterationInfo) -> None:
+        if not self._following:
+            self._burst_length = 1 + info.following
+        self._following = info.following
+
+    def note_deal(self, iteration: InFlightIteration, readers: Hosts) -> None:
+        position = iteration.position
+        if self._deal is None or self._deal.hosts != readers:
+            self._deal = SteadyDeal(hosts=readers, since=position, until=position)
+        self._deal.until = max(self._deal.until, position)
+        if iteration.waiting:
+            most_boxes = max(map(len, iteration.waiting.values()))
+            self._deal.largest_share = Fraction(most_boxes, len(iteration.shards))
+
+    def note_request(self, request: TransformRequest) -> None:
+        if self._deal is not None:
+            self._deal.lists = max(self._deal.lists, len(request.groups))
+
+    def forget_deal(self) -> None:
+        """Note that the stream is new, or that boxes were reassigned."""
+        self._deal = None
 
     def of_sole_reader(self, reader: ReaderState) -> Lease | None:
         """Return a lease for all boxes of as many iterations as there is room for, if any."""
-        length = self._in_flight.sole_reader_limit()
-        if length <= 0:
+        in_flight = self._in_flight
+        room = self._prefetch - len(in_flight.ready) - len(in_flight)
+        if room <= 0 or not in_flight.allows_leases():
             return None
+        room += self._burst_length - 1  # a burst counts as one iteration, and is in memory anyway
+        length = min(room, 1 + SOLE_BYTES // max(1, in_flight.stored_bytes))
         return Lease(
             hosts={reader.name: reader.host},
             length=length,
@@ -70,7 +122,7 @@ class Leases:
     def shared(self, readers: Mapping[str, ReaderState]) -> Lease | None:
         """Return the lease for each of several readers, or None if they need assignments."""
         in_flight = self._in_flight
-        deal = in_flight.steady_deal
+        deal = self._deal
         if deal is None or not in_flight.allows_leases():
             return None
         fitting = LEASE_BYTES / max(1.0, float(in_flight.result_bytes * deal.largest_share))
@@ -94,10 +146,10 @@ class Leases:
     def length_for(self, reader: ReaderState, lease: Lease) -> int:
         """Return how many iterations a reader may take now, or 0 until a whole lease has room."""
         in_flight = self._in_flight
-        assert in_flight.steady_deal is not None
+        assert self._deal is not None
         capacity = max(self._prefetch, 2 * lease.length)
         room = max(0, capacity - len(in_flight.ready) - len(in_flight))
-        behind = max(0, in_flight.steady_deal.until - reader.position)
+        behind = max(0, self._deal.until - reader.position)
         if room >= lease.length:
             return lease.length
         return min(lease.length, behind)

@@ -19,7 +19,7 @@ from workflow.config.source import SourceConfig
 from workflow.data.arrays.stored import LARGE_BYTES
 from workflow.data.types import StreamState
 from workflow.errors import BillowError, NodeLost
-from workflow.ingest.actors.member_actor import BURST, QUICK_S
+from workflow.ingest.actors.member_actor import QUICK_S
 from workflow.ingest.ensemble.feeds import MakeFeed, Output
 from workflow.ingest.ensemble.multiplexer import Published
 from workflow.ingest.messages import (
@@ -30,11 +30,13 @@ from workflow.ingest.messages import (
     OutputRequest,
 )
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
+from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.member_stream import MemberStream, RemoteFeed
 from workflow.ingest.scheduling.readers import ReaderState
 from workflow.runtime.dispatcher import DriverContext
 from workflow.runtime.executor import ActorFuture
 from workflow.runtime.waits import with_start
+from workflow.streams.openpmd.bursts import MOST_OUTPUTS
 
 WAIT_S = 0.05  # for which an actor polls its feeds in one call
 MAX_BACKLOG = 128  # times `transforms.prefetch`
@@ -54,19 +56,19 @@ class MemberIngest(IngestCoordinator):
     """A coordinator that gives each output to the actor that holds it, in place of an assignment.
 
     Args:
-        driver: The run's shared services.
         merged: The ensemble's stream. Its feeds are opened in the actors from now on.
         source: The ensemble's timeout, and the number of outputs to hold of each member.
         inline: Whether the actors run in the driver's thread.
         backlog: Whether more small outputs than the prefetch limit may wait for replay. Training
             then continues while the processes of the next members start, and a burst of outputs
             is transformed in one call.
-        **arguments: See `IngestCoordinator`.
+        driver, in_flight, **arguments: See `IngestCoordinator`.
     """
 
     def __init__(
         self,
         driver: DriverContext,
+        in_flight: InFlight,
         *,
         merged: MemberStream,
         source: SourceConfig,
@@ -74,15 +76,15 @@ class MemberIngest(IngestCoordinator):
         backlog: bool = False,
         **arguments: Any,
     ) -> None:
-        super().__init__(driver, **arguments)
+        super().__init__(driver, in_flight, **arguments)
         assert source.ensemble is not None
         self._merged = merged
         self._queue = source.stream.queue
         self._silence_s = source.stream.idle_timeout_s
         self._actors_compute = merged.members.in_feeds  # rather than read other processes' output
-        self._output_timeout_s = (source.ensemble.timeout_s or math.inf) + BURST * QUICK_S
+        self._output_timeout_s = (source.ensemble.timeout_s or math.inf) + MOST_OUTPUTS * QUICK_S
         self._wait_s = 0.0 if inline else WAIT_S  # the inline executor does the waiting
-        longest = BURST if self._actors_compute else MAX_BACKLOG
+        longest = MOST_OUTPUTS if self._actors_compute else MAX_BACKLOG
         self._backlog = longest if backlog else 1
         self._feeds: dict[int, RemoteFeed] = {}
         self._feed_numbers = itertools.count()

@@ -105,7 +105,12 @@ def next_length(length: int, *, outputs: int, period_s: float, output_bytes: int
     outputs, and soon empties the queue of a simulation that has died. `length` is the last result.
     """
     at_this_rate = int(2 * GATHER_S * outputs / period_s)
-    return max(1, min(at_this_rate, 2 * length, MOST_OUTPUTS, MOST_BYTES // max(1, output_bytes)))
+    return max(1, min(at_this_rate, 2 * length, longest(output_bytes)))
+
+
+def longest(output_bytes: int) -> int:
+    """Return how many outputs of this size may travel together."""
+    return max(1, min(MOST_OUTPUTS, MOST_BYTES // max(1, output_bytes)))
 
 
 def _variables(arrays: Mapping[str, Array]) -> dict[str, GlobalArray]:
