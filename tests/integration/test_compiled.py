@@ -12,6 +12,7 @@ import pytest
 
 import billow
 from tests.support.command_line import started, wait_until
+from tests.support.stream_kit import with_older_adios
 from workflow import streams
 from workflow.commands.cli.app import main
 from workflow.commands.suggestion.inventory import take_inventory
@@ -96,7 +97,7 @@ def test_c_receives_the_forecasts_of_the_model(folder, run):
     words = ["infer", run.folder, "--on", folder / "state.sst", "--out", folder / "predictions.sst"]
     (folder / "logs").mkdir()
     with (
-        started(folder / "logs", *map(str, words)) as infer,
+        started(folder / "logs", *map(str, words), env=with_older_adios()) as infer,
         mpirun(folder, 3, "./forecast", OUTPUTS) as solver,
     ):
         assert solver.wait(120) == 0, solver.output() + infer.output()

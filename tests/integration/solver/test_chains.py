@@ -71,13 +71,14 @@ def test_a_file_that_is_not_followed_is_finished_until_it_changes(capsys):
     assert go_on("source.contact=state.bp5")["frames_seen"] == 30
 
 
-def test_outputs_that_were_replaced_unread_are_counted_as_lost():
+def test_outputs_that_were_replaced_unread_are_an_unknown_loss():
     write_numbered(range(40))
     go_on(*FOLLOWED, "limits.max_steps=5")
     write_numbered(range(40, 50))
     summary = go_on(*FOLLOWED)
     assert summary["frames_lost"] > 0
-    assert summary["frames_produced"] == summary["frames_seen"] + summary["frames_lost"] == 50
+    assert summary["frames_produced"] == summary["frames_seen"] + summary["frames_lost"] < 50
+    assert summary["ledger"]["uncounted"]
 
 
 def test_a_file_that_has_grown_is_read_on_in_the_same_stream():

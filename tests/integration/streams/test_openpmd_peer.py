@@ -95,7 +95,7 @@ def assert_same(seen, told, series, corner):
     """Our frames against openPMD-api's words: every value, unit, offset and time."""
     assert [n for n, *_ in seen] == list(told)
     for number, _, boxes, frames in seen:
-        time_s, dt_s, said, _, patches = told[number]
+        time_s, dt_s, said, patches = told[number]
         assert frames[0].time_s == time_s
         assert frames[0].dt_s == dt_s
         assert set(frames[0].arrays) == set(said)
@@ -167,7 +167,7 @@ def test_a_recording_that_is_published_again_says_the_same(picongpu, tmp_path, n
     assert again.series.constants == described.series.constants
     assert again.series.attributes.keys() == described.series.attributes.keys()
     first, second = told_by_peer(picongpu / name), told_by_peer(tmp_path / "again.bp5")
-    for number, (time_s, dt_s, said, _, patches) in first.items():
+    for number, (time_s, dt_s, said, patches) in first.items():
         assert second[number][:2] == (time_s, dt_s)
         for component, peer in said.items():
             got = second[number][2][component]["array"]
@@ -181,7 +181,9 @@ def test_a_recording_that_is_published_again_says_the_same(picongpu, tmp_path, n
 
 def our_writer(engine, path, encoding):
     return subprocess.Popen(
-        [sys.executable, kit.__file__, "all", engine, str(path), encoding], cwd=ROOT
+        [sys.executable, kit.__file__, "all", engine, str(path), encoding],
+        cwd=ROOT,
+        env=kit.with_older_adios() if engine == "sst" else None,
     )
 
 
@@ -333,7 +335,7 @@ def test_we_read_what_openpmd_api_writes(tmp_path, engine, encoding):
     )
     if engine == "bp5":
         assert process.wait(kit.PATIENCE_S) == 0
-    reader = streams.open_reader(engine, path, name="s")
+    reader = streams.open_reader(engine, path, name="s", apart=True)
     seen = kit.collect(reader)
     assert reader.state() is StreamState.ENDED
     assert process.wait(kit.PATIENCE_S) == 0

@@ -151,13 +151,13 @@ def test_a_stale_contact_file_is_tried_once_and_its_successor_is_read(tmp_path, 
     dead = start("endless", "sst", path)
     kit.wait_for(Path(f"{path}.sst").exists, "contact file")
     dead.kill()
-    with pytest.raises(StreamTimeout, match=r"lost.*2\.10") as error:
+    with pytest.raises(StreamTimeout, match="lost") as error:
         streams.open_reader("sst", path, name="a", deadline_s=0.3)
     assert str(path) in str(error.value)
     Path(f"{path}.writer").unlink()  # without a note the engine itself has to find out
     attempts = mock.Mock(wraps=connect._open_with_unique_id)
     monkeypatch.setattr(connect, "_open_with_unique_id", attempts)
-    with pytest.raises(StreamTimeout, match=r"2\.10"):
+    with pytest.raises(StreamTimeout, match="no longer listens"):
         streams.open_reader("sst", path, name="a", deadline_s=1.5)
     assert attempts.call_count == 1
     alive = start("endless", "sst", path)
@@ -214,7 +214,7 @@ def test_an_open_that_hangs_ends_its_process_with_a_reason(tmp_path, start):
     )
     assert child.returncode == -signal.SIGKILL
     assert "stream 'a'" in child.stderr
-    assert "another SST version" in child.stderr
+    assert "did not answer" in child.stderr
 
 
 def test_two_readers_each_take_their_own_box(tmp_path, start):

@@ -1,6 +1,5 @@
 """A reader talks to both generations of SST, and disturbs no program that is not its writer."""
 
-import os
 import re
 import socket
 import subprocess
@@ -55,9 +54,7 @@ def folder(tmp_path, monkeypatch):
 
 @contextmanager
 def solver(script=PLAIN, *, name="u", readers=1, is_older=False, **variables):
-    environment = python_environment() | variables
-    if is_older:
-        environment["PYTHONPATH"] = f"{generations.OLDER}{os.pathsep}{environment['PYTHONPATH']}"
+    environment = (kit.with_older_adios() if is_older else python_environment()) | variables
     command = [sys.executable, "-c", script.format(name=name, readers=readers)]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:

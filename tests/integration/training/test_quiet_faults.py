@@ -10,6 +10,7 @@ import torch
 
 import billow
 from learners.learner import TorchLearner
+from learners.replica.losses import Losses
 from tests.support.blocks import use_long_blocks
 from tests.support.runs import use_single_steps
 from workflow.averaging import exchange
@@ -79,7 +80,9 @@ def inject(monkeypatch, fault, where):
     def faulty(learner, batch, out):
         terms, flat = sound(learner, batch, out)
         if where(learner, batch):
+            terms = dict(terms)
             fault(learner, terms, flat)
+            terms = Losses([*terms], torch.tensor([*terms.values()], dtype=torch.float64))
         return terms, flat
 
     monkeypatch.setattr(TorchLearner, "_backward", faulty)

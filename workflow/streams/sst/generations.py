@@ -13,10 +13,11 @@ import shlex
 import sys
 import time
 from contextlib import suppress
+from mmap import ACCESS_READ, mmap
 from pathlib import Path
 
 from workflow.errors import OtherGeneration
-from workflow.streams.sst.contact import Contact, writer_note_path
+from workflow.streams.sst.contact import MAGIC, Contact, writer_note_path
 from workflow.streams.sst.routes import local_writer
 from workflow.streams.sst.tuning import reader_environment
 from workflow.system.processes import python_environment
@@ -24,7 +25,8 @@ from workflow.system.processes import python_environment
 FIRST_NEW = (2, 13)
 OLDER = Path(sys.prefix, "adios2-2.12")
 STATUS_S = 0.5  # for a writer of Billow to state its version, after its contact
-LIBRARY = re.compile(r"/libadios2_core\w*\.so\.([\d.]+)")
+LIBRARIES = (r"/.*/(lib)?open[pP][mM][dD]\S*\.so\S*", r"/.*/libadios2_core\.so\S*")
+OLDER_MESSAGE = b"PeerSetup"  # the name of one that SST has lost in 2.13
 
 
 def is_older(version: str) -> bool | None:
@@ -38,25 +40,33 @@ def require_same_generation(path: Path | str, contact: Contact, *, own: str) -> 
 
     A writer of unknown version counts as older if `OLDER` is installed.
     """
-    version = contact.version or _loaded_version(contact.text)
-    if not version and OLDER.is_dir():
+    needs_older = is_older(contact.version)
+    if needs_older is None:
+        needs_older = _runs_older_code(contact.text)
+    if needs_older is None and OLDER.is_dir():
         time.sleep(STATUS_S)
-        version = writer_note_path(path, contact).version()
-    needs_older = is_older(version) if version else OLDER.is_dir() or is_older(own)
-    if needs_older != is_older(own):
+        needs_older = is_older(writer_note_path(path, contact).version()) is not False
+    if needs_older not in (None, is_older(own)):
+        version = "2.12 or older" if needs_older else "2.13 or later"
         raise OtherGeneration(
-            f"{path}: its writer has ADIOS2 {version or '2.12 or older'}, which cannot talk to "
-            f"{own}. {remedy(own)}"
+            f"{path}: its writer has ADIOS2 {version}, which cannot talk to {own}. {remedy(own)}"
         )
 
 
-def _loaded_version(contact: str) -> str:
-    """Return that of the shared library of a writer on this host, or ""."""
+def _runs_older_code(contact: str) -> bool | None:
+    """Look at the binaries of a writer on this host. Return None if that tells nothing."""
+    pid = local_writer(contact)
+    if pid is None:
+        return None
     with suppress(OSError):
-        pid = local_writer(contact)
-        if pid and (found := LIBRARY.search(Path(f"/proc/{pid}/maps").read_text())):
-            return found[1]
-    return ""
+        mapped = Path(f"/proc/{pid}/maps").read_text()
+        # The wheel of openPMD-api has its own ADIOS2, also if its program imports another.
+        libraries = [found[0] for name in LIBRARIES if (found := re.search(name, mapped))]
+        for binary in (*libraries, f"/proc/{pid}/exe"):
+            with open(binary, "rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as code:
+                if code.find(MAGIC.encode()) >= 0:
+                    return code.find(OLDER_MESSAGE) >= 0
+    return None
 
 
 def remedy(own: str) -> str:
