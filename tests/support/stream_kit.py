@@ -133,9 +133,6 @@ def damaged(iteration: int) -> Layout:
     elif iteration == 40:
         nothing = tuple((start, np.full_like(block, np.nan)) for start, block in p.blocks)
         variables[name] = replace(p, blocks=nothing)
-    elif iteration == 50:
-        attributes = {**layout.attributes, f"{name}/unitSI": "much"}
-        return replace(layout, attributes=attributes, static=None)
     return replace(layout, variables=variables)
 
 

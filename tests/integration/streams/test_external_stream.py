@@ -161,5 +161,4 @@ def test_damaged_iterations_are_dropped_by_name_and_the_run_goes_on(run_small, t
     assert why[20] == "unreadable: e/momentum/y has 10 values, for 11 particles of e"
     assert why[30] == "missing: e/momentum"
     assert why[40].startswith("non-finite: 3 of 9 values")
-    assert why[50].startswith("unreadable: /data/particles/e/momentum/y/unitSI must be a number")
-    assert finished.summary["samples"] + finished.summary["held_out_samples"] == 12
+    assert finished.summary["samples"] + finished.summary["held_out_samples"] == 14

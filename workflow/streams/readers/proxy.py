@@ -109,11 +109,9 @@ class ProxyReader:
             status_file=self._status_file,
         )
         self._generation = Generation()
+        self._patience_s = math.inf if deadline_s is None else deadline_s + GRACE_S
         self._start_helper(setup)
         self._admission = admission
-        self._overdue_at = (
-            math.inf if deadline_s is None else time.monotonic() + deadline_s + GRACE_S
-        )
         while admission != "polled" and not self.is_admitted(CHECK_S):
             pass
 
@@ -124,6 +122,7 @@ class ProxyReader:
         except HelperLost as e:
             raise NodeLost(f"{self.name}: the stream's reader process has exited") from e
         self.receiver_pid = self._helper.pid
+        self._overdue_at = time.monotonic() + self._patience_s
         self._joining: ReaderSetup | None = setup
         self._helper.submit(ReaderService.open, setup)
 
