@@ -439,7 +439,9 @@ def test_windows_that_share_large_frames_give_the_results_of_copies(tmp_path, mo
 def test_a_burst_counts_as_one_output_of_the_queue():
     def bursts():
         for number in range(96):
-            yield Iteration(number, 0.0, [], [], has_followers=number % 32 < 31)
+            yield Iteration(
+                number=number, time_s=0.0, boxes=[], frames=[], has_followers=number % 32 < 31
+            )
 
     queue = IterationQueue(bursts(), size=8, lossless=False)
     wait_until(lambda: queue._ended)
