@@ -176,7 +176,7 @@ def test_a_recording_that_is_published_again_says_the_same(picongpu, tmp_path, n
             assert got.size == peer["array"].size
         for kind, columns in patches.items():
             for column, values in columns.items():
-                np.testing.assert_array_equal(second[number][4][kind][column], values)
+                np.testing.assert_array_equal(second[number][3][kind][column], values)
 
 
 def our_writer(engine, path, encoding):
