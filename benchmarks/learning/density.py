@@ -28,7 +28,7 @@ from workflow.config.loader import read_config
 from workflow.data.types import Array, Hosting, Sample
 from workflow.driver.planning.plan import plan
 from workflow.ingest import chain as chains
-from workflow.scoring.scores import quantiles
+from workflow.scoring.distributions import quantiles
 
 CONFIG = EXAMPLES_FOLDER / "khi-laptop.yaml"
 UNSEEN = 1001

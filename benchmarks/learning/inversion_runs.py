@@ -28,8 +28,8 @@ from workflow.data import plugins
 from workflow.data.types import Array, Sample
 from workflow.driver.planning.adapters import build_augmentation
 from workflow.ingest.ensemble.history import OUTPUT, journal_path
+from workflow.scoring.distributions import crps, quantiles
 from workflow.scoring.lookup import COUNTS, lookup_crps, spectrum_mirrors
-from workflow.scoring.scores import crps, quantiles
 from workflow.state.checkpoint import inference_weights, read_checkpoint
 from workflow.state.journal import read_journal
 from workflow.system.progress import Progress

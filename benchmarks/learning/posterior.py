@@ -31,7 +31,7 @@ from transforms.normalise import RunningNormaliser
 from transforms.symmetry import Mirror
 from workflow.data.types import Array, Sample
 from workflow.errors import ConfigError
-from workflow.scoring.scores import crps, quantiles
+from workflow.scoring.distributions import crps, quantiles
 
 STEPS, FOLDS, ELECTRONS = 600, 5, 2048
 # The z mirror is exact. The y mirror is a symmetry of the flow but not of the detectors, so it only

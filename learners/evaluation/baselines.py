@@ -15,12 +15,7 @@ from learners.evaluation.predictors import Prediction, Predictor, Scaler
 from workflow.data.abilities.transform_abilities import Reflects
 from workflow.data.types import Array, Key, Sample
 from workflow.scoring import lookup
-from workflow.scoring.scores import (
-    BOX_MEAN,
-    ONE_GAUSSIAN,
-    gaussian_quantiles,
-    nearest,
-)
+from workflow.scoring.distributions import BOX_MEAN, ONE_GAUSSIAN, gaussian_quantiles
 
 LEVELS = 32  # quantiles of each column of a cloud
 GAUSSIAN_POINTS = 256
@@ -219,3 +214,9 @@ def ridge(inputs: Array, targets: Array) -> Line:
 def apply_ridge(line: Line, inputs: Array) -> Array:
     centre, slopes, mean = line
     return np.asarray((inputs - centre) @ slopes + mean)
+
+
+def nearest(candidates: Array, query: Array) -> int:
+    """Return the index of the candidate (candidates, features) closest to a query (features,)."""
+    distances = np.square(candidates - query).sum(axis=1)
+    return int(distances.argmin())

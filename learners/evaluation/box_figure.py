@@ -16,7 +16,7 @@ from learners.evaluation.plots import LATE
 from learners.evaluation.regions import BULK, LAYER, UNKNOWN
 from learners.evaluation.results import BoxResult, own_iteration
 from workflow.data.types import Array, SpectrumAxis
-from workflow.scoring.scores import MIXED, counter_fraction
+from workflow.scoring.mixing import MIXED, counter_fraction
 
 BINS = 61
 LINES = 3  # draws that are also shown as histograms

@@ -47,8 +47,10 @@ from workflow.data.abilities.transform_abilities import Reflects
 from workflow.data.contract.cloud_columns import MOMENTA, CloudColumns
 from workflow.data.protocols import Normaliser
 from workflow.data.types import Array, Key, Sample, SpectrumAxis
+from workflow.scoring.distributions import crps, crps_floor, quantiles, split_cloud
 from workflow.scoring.doubts import Doubt
-from workflow.scoring.scores import crps, crps_floor, quantiles, split_cloud, verdict, vortex_score
+from workflow.scoring.mixing import vortex_score
+from workflow.scoring.outcome import verdict
 from workflow.system.csv_cells import write_table
 
 WINDOWS = 5  # number of simulation-time windows

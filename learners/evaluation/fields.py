@@ -40,9 +40,9 @@ from workflow.scoring.field_scores import (
 )
 from workflow.scoring.field_scores import vrmse as vrmse
 from workflow.scoring.member_scores import Origin, by_member, varied_parameters
+from workflow.scoring.outcome import NEGLIGIBLE_VRMSE, verdict
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.scoring.rollouts import RolloutEvaluator, Scored
-from workflow.scoring.scores import verdict
 from workflow.system.csv_cells import write_table
 from workflow.system.tracebacks import describe_error
 
@@ -379,7 +379,8 @@ class FieldEvaluation:
         columns = dict(zip(self._columns, errors.swapaxes(0, 1), strict=True))
         columns["mean"] = np.where(np.isnan(columns["model"]), np.nan, 1.0)
         baselines = self._baseline_errors(means)
-        return doubt_of_errors(columns["model"], columns[min(baselines, key=baselines.__getitem__)])
+        best = columns[min(baselines, key=baselines.__getitem__)]
+        return doubt_of_errors(columns["model"], best, NEGLIGIBLE_VRMSE)
 
     def text(self, results: Mapping[str, Any]) -> str:
         """Format `results` as a table."""

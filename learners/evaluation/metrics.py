@@ -11,7 +11,8 @@ import torch
 
 from learners.components.distances import Chamfer, shared_quantiles
 from workflow.data.types import Array
-from workflow.scoring.scores import MIXED, counter_fraction, crps
+from workflow.scoring.distributions import crps
+from workflow.scoring.mixing import MIXED, counter_fraction
 
 CENTRAL = 0.8  # probability mass of the central interval used for coverage and width
 STILL = 0.1  # a mean flow below this fraction of the RMS momentum has no direction

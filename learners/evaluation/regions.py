@@ -14,7 +14,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from workflow.data.types import Key, Sample, Span
-from workflow.scoring.scores import MIXED, counter_fraction
+from workflow.scoring.mixing import MIXED, counter_fraction
 
 BULK = {1: "bulk, to +x", -1: "bulk, to -x"}  # by direction
 LAYER = {1: "vortex layer 1", -1: "vortex layer 2"}  # by the direction below the plane

@@ -41,7 +41,7 @@ from workflow.data.windows.rollout import Memory, latest_frame
 from workflow.data.windows.steps import INPUT
 from workflow.data.windows.trajectories import is_lost
 from workflow.errors import CheckpointError, DataError
-from workflow.scoring.scores import vortex_score
+from workflow.scoring.mixing import vortex_score
 from workflow.state.plugin_code import TRANSFORMS, verify_definitions
 
 log = logging.getLogger(__name__)

@@ -11,11 +11,11 @@ from workflow.driver.context import DataContext
 from workflow.errors import DataError
 from workflow.ingest.ensemble.history import read_history
 from workflow.scoring.cost import StepCost, Timing, describe_hosts, describe_threads
-from workflow.scoring.scores import counted
 from workflow.state.journal import Event
 from workflow.state.journal_reader import events_reversed
 from workflow.streams.sst.step_range import StepRange
 from workflow.system.output_timer import Pace
+from workflow.system.plural import counted
 
 
 def step_cost(run: DataContext) -> StepCost | None:

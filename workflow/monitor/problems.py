@@ -10,13 +10,13 @@ from workflow.errors import DataError
 from workflow.monitor.diagnosis.report import Incident, stored_diagnosis
 from workflow.monitor.overview import RunOverview
 from workflow.monitor.run_stats import EnsembleProgress, RunWarning, sanitise
-from workflow.monitor.wording import counted
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import as_int
 from workflow.state.liveness import RunStatus, is_inline
 from workflow.system.commands import billow_command
 from workflow.system.credentials import hide_in_text
+from workflow.system.plural import counted
 
 MAX_MEMBERS = 20  # failed ones that are listed
 MAX_INCIDENTS = 20

@@ -16,23 +16,18 @@ from workflow.migrations.journals import warning_kind
 from workflow.monitor.curve import BoundedCurve
 from workflow.monitor.remaining import TimeRemaining
 from workflow.monitor.step_loss import Terms, TrainingScale, micro_batch_of, step_loss
-from workflow.monitor.wording import (
-    OUTCOMES,
-    counted,
-    describe_hardware,
-    frame_noun,
-    intended_outcome,
-)
+from workflow.monitor.wording import OUTCOMES, describe_hardware, frame_noun, intended_outcome
 from workflow.scoring.doubts import Doubt
 from workflow.scoring.model_verdict import OF_LAST
+from workflow.scoring.outcome import better_baselines, verdict
 from workflow.scoring.phases import weak_phases
 from workflow.scoring.rollout_verdict import RolloutVerdict
-from workflow.scoring.scores import better_baselines, verdict
 from workflow.state.bottleneck import describe_bottleneck
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import ACTORS, RESUME, Event, as_int, number
 from workflow.state.ledger_entries import ByteCounts
 from workflow.state.simulation_wait import describe_wait
+from workflow.system.plural import counted
 from workflow.system.warning_spool import MAX_CHARACTERS, MAX_KINDS, kind_of
 
 METRICS = 8  # that are compared with baselines

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from workflow.scoring.field_scores import FIELD_SCORES
-from workflow.scoring.scores import counted as counted
 from workflow.state.journal import as_int
 from workflow.state.ledger_entries import OVER_LIMIT
 

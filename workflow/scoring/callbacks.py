@@ -8,7 +8,7 @@ from typing import Any
 
 from workflow.data.protocols import Normaliser
 from workflow.data.types import Array
-from workflow.scoring.scores import EVALUATION_SAMPLES
+from workflow.scoring.score_units import EVALUATION_SAMPLES
 
 METHOD = "on_validation"
 STOP = "stop"  # the key with which a callback ends the run

@@ -19,8 +19,9 @@ from typing import Any, NamedTuple
 from workflow.data.types import Box
 from workflow.errors import sanitise_text
 from workflow.migrations.costs import current_cost
-from workflow.scoring.scores import TIE, counted
+from workflow.scoring.outcome import TIE
 from workflow.system.output_timer import Pace, core_wait_s
+from workflow.system.plural import counted
 
 VERSION = 2
 BUSY = 0.25  # the share of a time that may be spent in waiting for a core

@@ -47,16 +47,17 @@ def doubt_of_samples(*, are_between: bool, trained: int) -> Doubt:
 
 
 @np.errstate(all="ignore")
-def doubt_of_errors(model: Array, baseline: Array) -> Doubt:
+def doubt_of_errors(model: Array, baseline: Array, negligible: float = 0.0) -> Doubt:
     """Test a model's lead with Student's t, given both errors as (samples, channels).
 
-    The lead in a sample is (baseline - model) / (baseline + model), so that all samples count
-    alike. NaN marks the channels that have no score.
+    The lead in a sample is (baseline - model) / (baseline + model + negligible). So all samples
+    count alike, except those in which nothing happens. NaN marks the channels without a score.
     """
     from scipy.special import stdtrit  # the page only reads verdicts
 
     own, other = np.nansum(model, axis=1), np.nansum(baseline, axis=1)
-    leads = ((other - own) / (other + own))[other + own > 0]
+    floor = negligible * np.count_nonzero(~np.isnan(model), axis=1)
+    leads = ((other - own) / (other + own + floor))[other + own > 0]
     if len(leads) < 2:
         return Doubt.CHANCE
     margin = stdtrit(len(leads) - 1, CONFIDENCE) * leads.std(ddof=1) / math.sqrt(len(leads))

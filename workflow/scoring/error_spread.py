@@ -11,7 +11,7 @@ import numpy as np
 
 from workflow.data.types import Array
 from workflow.scoring.field_scores import TrueField
-from workflow.scoring.scores import counted
+from workflow.system.plural import counted
 
 PARTS = {1: 16, 2: 4, 3: 2}  # of each axis, by the number of axes that are divided
 

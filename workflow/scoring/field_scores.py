@@ -11,7 +11,7 @@ import numpy as np
 from workflow.data.arrays import scratch
 from workflow.data.types import Array
 from workflow.scoring.channel_errors import ChannelScales
-from workflow.scoring.scores import crps
+from workflow.scoring.distributions import crps
 
 ROUNDING = 2.0**-22  # a relative spread of this size is rounding of float32
 DOUBLE_ROUNDING = 2.0**-44

@@ -13,7 +13,7 @@ import numpy as np
 
 from workflow.data.abilities.transform_abilities import Reflects, supports, taken_arrays
 from workflow.data.types import Array
-from workflow.scoring.scores import crps, quantiles
+from workflow.scoring.distributions import crps, quantiles
 
 COUNTS = (1, 2, 3, 5, 8, 16)  # the candidates for k
 NEEDED = COUNTS[-1] + 1  # neighbours, as a training sample first finds itself

@@ -8,9 +8,10 @@ from typing import Any
 
 from workflow.errors import sanitise_text
 from workflow.scoring.doubts import Doubt
+from workflow.scoring.outcome import better_baselines, verdict
 from workflow.scoring.phases import weak_phases
 from workflow.scoring.rollout_verdict import RolloutVerdict
-from workflow.scoring.scores import better_baselines, counted, verdict
+from workflow.system.plural import counted
 
 VERSION = 1
 KEY = "verdict"  # in the header of an export

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from workflow.data.types import Array, Member, Sample
-from workflow.scoring.scores import counted
+from workflow.system.plural import counted
 
 PHASES = ("early", "middle", "late")
 KEY = "time_spans"  # in a checkpoint's validation state

@@ -14,7 +14,7 @@ from workflow.data.contract import DataContract
 from workflow.data.named_fields import NamedFields
 from workflow.data.types import Array
 from workflow.data.windows.steps import TARGET
-from workflow.scoring.scores import counted
+from workflow.system.plural import counted
 from workflow.system.tracebacks import describe_error
 
 KEY = "validation.quantities"

@@ -16,7 +16,7 @@ import numpy as np
 
 from workflow.data.types import Array
 from workflow.scoring.domain import MOST_REPEATED
-from workflow.scoring.scores import TIE
+from workflow.scoring.outcome import TIE
 
 SHIFTS = 0.0, -0.5, 0.5  # in cells: at the centres, the lower faces or the upper faces
 FEWEST_CELLS = 4  # between ghost cells

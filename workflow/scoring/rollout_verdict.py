@@ -11,8 +11,9 @@ from typing import Any, NamedTuple
 from workflow.scoring.channel_errors import describe_errors
 from workflow.scoring.doubts import Doubt
 from workflow.scoring.error_spread import ErrorSpread
+from workflow.scoring.outcome import NEGLIGIBLE_VRMSE, TIE
 from workflow.scoring.quantities import Comparison
-from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE, counted
+from workflow.system.plural import counted
 
 VERSION = 4
 SINCE_VERSION_2 = ("accurate_steps", "compared_steps", "compared", "tried", "wrong_sign")

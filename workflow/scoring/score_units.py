@@ -12,7 +12,8 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from workflow.data.types import Array
-from workflow.scoring.scores import EVALUATION_SAMPLES
+
+EVALUATION_SAMPLES = 32  # that a learner gathers at once, which bounds its memory
 
 
 class Conversion(NamedTuple):

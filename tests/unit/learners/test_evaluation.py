@@ -25,7 +25,7 @@ from learners.state.snapshots import copy_weights
 from workflow.data.types import Box, Member, Sample, SpectrumAxis
 from workflow.errors import ConfigError
 from workflow.monitor.previews.vortex_map import vortex_map
-from workflow.scoring.scores import vortex_score
+from workflow.scoring.mixing import vortex_score
 
 ROWS = 8
 UNSCALED = Scaler(normaliser=None, moments={})

@@ -21,7 +21,7 @@ from workflow.config.loader import read_config
 from workflow.data import plugins
 from workflow.data.types import Batch, Key
 from workflow.errors import ConfigError
-from workflow.scoring.scores import counter_fraction
+from workflow.scoring.mixing import counter_fraction
 
 CONFIGS = Path(__file__).parents[3] / "configs"
 SMALL = PointCloudVAE(encoder=(8, 16), latent=10, decoder=(8,), points=16, device="cpu")

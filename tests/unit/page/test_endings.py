@@ -19,7 +19,7 @@ from workflow.monitor.page.reader import CHARTS_FORMAT, read_page
 from workflow.monitor.page.run_table import RunTable
 from workflow.monitor.page.state import PageState
 from workflow.monitor.prometheus import MetricsEndpoint
-from workflow.scoring.scores import verdict
+from workflow.scoring.outcome import verdict
 from workflow.state.journal import Journal, run_file
 
 LATER = time.time() + 10**6  # when a run without a heartbeat is lost

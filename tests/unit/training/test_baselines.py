@@ -8,8 +8,8 @@ import pytest
 
 from transforms.normalise import RunningNormaliser
 from workflow.data.types import Box, Sample
+from workflow.scoring.distributions import crps
 from workflow.scoring.phases import TimeSpans
-from workflow.scoring.scores import crps
 from workflow.training.validation.baselines import make_comparison
 from workflow.training.validation.neighbours import neighbour_score
 from workflow.training.validation.scoring import Normalisation

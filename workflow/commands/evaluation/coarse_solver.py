@@ -19,8 +19,9 @@ from workflow.data.windows.trajectories import PlacedStep
 from workflow.errors import ConfigError, DataError
 from workflow.scoring.cost import describe_grid
 from workflow.scoring.field_scores import Cells, TrueField
+from workflow.scoring.outcome import verdict
 from workflow.scoring.rollouts import Scored
-from workflow.scoring.scores import counted, verdict
+from workflow.system.plural import counted
 
 VERSION = 1
 ONE_EACH = "--coarse needs one series for each of --on, in the same order."

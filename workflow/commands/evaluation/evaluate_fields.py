@@ -56,9 +56,9 @@ from workflow.scoring.cost import StepCost, whole_grid
 from workflow.scoring.doubts import Doubt, doubt_of_errors
 from workflow.scoring.field_scores import levels_differ
 from workflow.scoring.member_scores import Origin
+from workflow.scoring.outcome import verdict
 from workflow.scoring.quantities import Quantities
 from workflow.scoring.rollouts import further_starts
-from workflow.scoring.scores import verdict
 from workflow.system.progress import Progress
 from workflow.training.validation.field_comparison import warn_of_shared_scale
 from workflow.training.validation.nearest_design import NearestDesign

@@ -8,8 +8,8 @@ from itertools import groupby
 
 from workflow.commands.jobs.settings import SlurmSettings
 from workflow.config.loader import Config
-from workflow.monitor.wording import counted
 from workflow.runtime.placement import TRAINING, ClusterNode, Placer
+from workflow.system.plural import counted
 
 ACTORS = {  # by kind; a replay shard is always beside its learner
     "transform": "transform actor",

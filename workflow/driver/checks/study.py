@@ -17,7 +17,7 @@ from workflow.ingest import chain as chains
 from workflow.ingest.ensemble.arguments import Arguments
 from workflow.ingest.ensemble.design import Design
 from workflow.ingest.ensemble.space import Axis
-from workflow.monitor.wording import counted
+from workflow.system.plural import counted
 from workflow.training.schedule_check import ESTIMATED, FIT, KEPT, ScheduleCheck
 
 log = logging.getLogger(__name__)

@@ -9,7 +9,7 @@ from pathlib import Path
 from workflow.config.loader import Config
 from workflow.config.member_hosting import actors_compute
 from workflow.config.source import SourceConfig
-from workflow.monitor.wording import counted
+from workflow.system.plural import counted
 
 VERSION = 1
 IN_MEMORY = "memory"

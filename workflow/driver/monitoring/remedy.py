@@ -8,7 +8,7 @@ from transforms.fields import autoregressive_stage
 from workflow.driver.planning.plan import Plan
 from workflow.driver.planning.recipe import KEY, RELATIVE_NOISE, UNROLL
 from workflow.ingest.assumption_check import CONSERVED, PERIODIC
-from workflow.scoring.scores import NEGLIGIBLE_VRMSE, TIE
+from workflow.scoring.outcome import TIE, negligible_error
 from workflow.scoring.symptoms import Symptom
 from workflow.training.validation.validator import Validator
 
@@ -24,8 +24,7 @@ def likely_remedy(plan: Plan, validator: Validator, steps: int, losses: Losses) 
         return ""
     verdict = validator.rollouts.verdict
     error, baseline = scores["value"], min(scores["baselines"].values())
-    is_negligible = scores["metric"].startswith("VRMSE") and error < NEGLIGIBLE_VRMSE
-    has_learned = is_negligible or TIE * error < baseline
+    has_learned = error < negligible_error(scores["metric"]) or TIE * error < baseline
     rollouts_fail = verdict is not None and verdict.fails
     if has_learned and not rollouts_fail:
         return ""

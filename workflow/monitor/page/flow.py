@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 from workflow.monitor.page.charts import JsonObject
 from workflow.monitor.run_stats import RunStats, sanitise
-from workflow.monitor.wording import counted
 from workflow.state.journal import Event
+from workflow.system.plural import counted
 
 WINDOW = 10  # heartbeats, one a second, over which a live rate is measured
 MOST_ACTORS = 1024  # of one kind, that are followed

@@ -7,11 +7,11 @@ from collections import deque
 from typing import Literal, NamedTuple
 
 from workflow.monitor.run_stats import RunStats, numbers, sanitise
-from workflow.monitor.wording import counted
 from workflow.scoring.doubts import Doubt
+from workflow.scoring.outcome import TIE, format_ratio
 from workflow.scoring.rollout_verdict import RolloutVerdict
-from workflow.scoring.scores import TIE, format_ratio
 from workflow.state.journal import Event, number
+from workflow.system.plural import counted
 
 EARLY_STEPS = 1000  # within which no running model is said to fail
 IMPROVING = 0.9  # of the error at half the steps, below which a later one is not either

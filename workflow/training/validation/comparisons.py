@@ -14,9 +14,18 @@ from workflow.data.abilities.transform_abilities import Reflects
 from workflow.data.recipes import Deferred
 from workflow.data.types import Array
 from workflow.data.windows.steps import single_step
-from workflow.scoring import scores
+from workflow.scoring.distributions import (
+    BOX_MEAN,
+    LEVELS,
+    ONE_GAUSSIAN,
+    crps,
+    crps_floor,
+    gaussian_quantiles,
+    quantiles,
+    split_cloud,
+)
 from workflow.scoring.doubts import Doubt
-from workflow.scoring.scores import better_baselines, quantiles, split_cloud
+from workflow.scoring.outcome import better_baselines
 from workflow.training.validation.neighbours import NeighbourSearch, TrialSearch
 from workflow.training.validation.scoring import Arrays, Normalisation
 
@@ -146,8 +155,8 @@ class Reconstruction(_CloudComparison):
             return float(np.abs(prediction - truth).mean())
 
         baselines = {
-            scores.BOX_MEAN: distance(scores.gaussian_quantiles(seen, 1)),
-            scores.ONE_GAUSSIAN: distance(scores.gaussian_quantiles(seen, scores.LEVELS)),
+            BOX_MEAN: distance(gaussian_quantiles(seen, 1)),
+            ONE_GAUSSIAN: distance(gaussian_quantiles(seen, LEVELS)),
         }
         metric = f"W1 of {self.cloud}[{self.column}]"
         return scores_of(metric, distance(generated), baselines, distance(seen), samples=len(truth))
@@ -179,15 +188,15 @@ class Posterior(_CloudComparison):
         if generated is None:
             return None
         truth = self._quantiles(raw[self.cloud])
-        value = float(scores.crps(generated.reshape(DRAWS, *truth.shape), truth).mean())
+        value = float(crps(generated.reshape(DRAWS, *truth.shape), truth).mean())
 
         # The mean distance over all pairs of different boxes, from their sorted quantiles.
         weights = 2 * (2 * np.arange(count) - count + 1) / (count * (count - 1))
         between_boxes = float((weights @ np.sort(truth, axis=0)).mean())
-        baselines = {"random box": scores.crps_floor(between_boxes, halves=False)}
+        baselines = {"random box": crps_floor(between_boxes, halves=False)}
 
         first, second = split_cloud(raw[self.cloud], np.random.default_rng(0))
         between_halves = float(np.abs(self._quantiles(first) - self._quantiles(second)).mean())
-        floor = scores.crps_floor(between_halves, halves=True)
+        floor = crps_floor(between_halves, halves=True)
         metric = f"CRPS of {self.cloud}[{self.column}]"
         return scores_of(metric, value, baselines, floor, samples=count)

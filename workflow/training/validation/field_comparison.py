@@ -29,6 +29,7 @@ from workflow.scoring.field_scores import (
     levels_differ,
 )
 from workflow.scoring.member_scores import Origin, by_member
+from workflow.scoring.outcome import negligible_error
 from workflow.scoring.phases import PHASES, Phase
 from workflow.training.validation.comparisons import DRAWS, BaselineScores, Comparison, scores_of
 from workflow.training.validation.nearest_design import DesignSearch
@@ -176,7 +177,8 @@ class Regression(Comparison):
         scores = compare(errors, defined)
         best = min(scores.baselines, key=scores.baselines.__getitem__)
         own, other = (np.where(defined, errors[name], np.nan) ** power for name in (MODEL, best))
-        return replace(scores, phases=phases, doubt=doubt_of_errors(own, other))
+        doubt = doubt_of_errors(own, other, negligible_error(metric))
+        return replace(scores, phases=phases, doubt=doubt)
 
     def _by_member(self, errors: Mapping[str, Any]) -> list[dict[str, Any]]:
         """Group the errors, each of which has one entry per sample."""

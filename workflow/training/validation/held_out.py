@@ -36,8 +36,7 @@ from workflow.ingest.descriptors import Regime
 from workflow.ingest.detached import fetch_list
 from workflow.ingest.holding_out import HeldOutLists
 from workflow.runtime.executor import Executor
-from workflow.scoring.score_units import Scoring
-from workflow.scoring.scores import EVALUATION_SAMPLES
+from workflow.scoring.score_units import EVALUATION_SAMPLES, Scoring
 from workflow.system.prefixes import under
 from workflow.training.validation.score_scale import ScoreScale
 from workflow.training.validation.scoring import PART, LossRequest, stack

@@ -18,7 +18,7 @@ from workflow.data.types import Array
 from workflow.runtime.dispatcher import UNLIMITED, Dispatcher
 from workflow.runtime.executor import ActorFuture, ActorHandle, Executor, gather_results
 from workflow.scoring import lookup
-from workflow.scoring.scores import quantiles
+from workflow.scoring.distributions import quantiles
 from workflow.training.validation.scoring import Arrays, Normalisation
 
 NAME = "nearest spectrum"

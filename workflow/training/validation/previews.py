@@ -31,7 +31,8 @@ from workflow.monitor.previews.inversion_preview import SpectrumUnits
 from workflow.monitor.previews.vortex_map import vortex_map
 from workflow.monitor.thumbnails import LEARNT, MISSING, momentum_thumbnails
 from workflow.scoring.member_scores import Origin
-from workflow.scoring.scores import EVALUATION_SAMPLES, vortex_score
+from workflow.scoring.mixing import vortex_score
+from workflow.scoring.score_units import EVALUATION_SAMPLES
 from workflow.state.journal import Journal
 from workflow.training.validation.held_out import HeldOutWindows, rotate
 from workflow.training.validation.scoring import Arrays, Normalisation

@@ -22,8 +22,7 @@ from workflow.data.recipes import Deferred, LazyWindows, RawSamples
 from workflow.data.types import Array
 from workflow.data.windows.steps import single_step
 from workflow.scoring.channel_errors import ChannelScales
-from workflow.scoring.score_units import Scoring, ValidationArrays
-from workflow.scoring.scores import EVALUATION_SAMPLES
+from workflow.scoring.score_units import EVALUATION_SAMPLES, Scoring, ValidationArrays
 
 Arrays = Mapping[str, Array]
 Terms = dict[str, float]  # loss terms by name, including "total"

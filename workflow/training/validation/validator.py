@@ -42,7 +42,7 @@ from workflow.runtime.executor import (
 from workflow.scoring.doubts import Doubt, doubt_of_samples
 from workflow.scoring.fingerprints import OF_ARRAYS, TRAINED, TrainedFrames, overlap_warning
 from workflow.scoring.model_verdict import Verdict
-from workflow.scoring.scores import EVALUATION_SAMPLES
+from workflow.scoring.score_units import EVALUATION_SAMPLES
 from workflow.state.forgetting import ForgettingMatrix
 from workflow.state.journal import Journal
 from workflow.system.prefixes import under

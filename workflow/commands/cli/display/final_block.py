@@ -21,7 +21,6 @@ from workflow.monitor.run_warnings import read_warnings
 from workflow.monitor.terminal import COLOURS
 from workflow.monitor.wording import (
     OUTCOMES,
-    counted,
     describe_devices,
     explain_metric,
     frame_noun,
@@ -39,6 +38,7 @@ from workflow.state.liveness import ending_kind, ending_word
 from workflow.state.simulation_wait import describe_wait
 from workflow.streams.readers.copier import MISSING
 from workflow.system.commands import billow_command, short_path, spelled
+from workflow.system.plural import counted
 
 Summary = Mapping[str, Any]
 Rows = Iterator[tuple[str, str]]
