@@ -38,7 +38,7 @@ from workflow.data.abilities.model_abilities import (
 from workflow.data.types import Array
 from workflow.data.windows.steps import TARGET, count_steps
 from workflow.errors import ConfigError
-from workflow.streams.global_state import numpy_state
+from workflow.system.global_state import numpy_state
 
 _IN_BLOCK = ContextVar("in_block", default=False)
 MAX_PARAMETERS = 2**31

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from learners.data.disk_rows import DiskRows
 from workflow.data.abilities.ragged import combine, join
 from workflow.data.arrays import stored
 from workflow.data.types import Array
@@ -28,7 +29,7 @@ class SampleStore:
         shapes: Shape of each array of one sample.
         slots: Expected capacity in samples. It doubles whenever it is exceeded.
         limit: Maximum bytes in memory, or None for no limit.
-        folder: Location of the Zarr arrays for the remaining slots.
+        folder: Location of the files for the remaining slots.
     """
 
     def __init__(
@@ -57,17 +58,10 @@ class SampleStore:
         size = sum(dtypes[name].itemsize * math.prod(shape) for name, shape in shapes.items())
         self._near = slots if limit is None else min(slots, limit // max(size, 1))
         self._memory = {n: np.empty((self._near, *s), dtypes[n]) for n, s in shapes.items()}
-        self._disk: dict[str, Any] = {}
+        self._disk: dict[str, DiskRows] = {}
         if self._near < slots:
-            from workflow.streams.archive.array import StoredRows  # import zarr only if needed
-
             assert self._folder is not None
-            for name, shape in shapes.items():
-                words = math.prod(shape) * dtypes[name].itemsize // 4
-                row = shape if dtypes[name] == np.float32 else (words,)
-                self._disk[name] = StoredRows(
-                    self._folder / name, count=slots - self._near, row=row
-                )
+            self._disk = {name: DiskRows(self._folder / f"{name}.rows") for name in shapes}
 
     def put(self, slot: int, arrays: Mapping[str, Array]) -> None:
         """Copy a sample's arrays into a slot."""
@@ -79,13 +73,12 @@ class SampleStore:
             if slot < self._near:
                 held[slot] = arrays[name]
             else:
-                self._disk[name][slot - self._near] = _words(
-                    np.array(arrays[name], held.dtype, order="C")
-                )
+                row = np.array(arrays[name], held.dtype, order="C")
+                self._disk[name].write(slot - self._near, row)
 
     def _move(self, new: int, arrays: Mapping[str, Array]) -> None:
         """Move all samples to storage that has the slot `new` and the precision of `arrays`."""
-        old = copy.copy(self)  # its files stay open when their folders are replaced
+        old = copy.copy(self)  # its files stay open when they are replaced
         if new >= self._capacity:
             self._capacity = 2 * new
         if new >= self._slots:
@@ -111,7 +104,7 @@ class SampleStore:
             if slot < self._near:
                 row[...] = self._memory[name][slot]
             else:
-                self._disk[name].read(int(slot) - self._near, _words(row))
+                self._disk[name].read(int(slot) - self._near, row)
         return out
 
     def stacked(self, slots: Array) -> dict[str, Array]:
@@ -149,8 +142,3 @@ class ReferenceStore:
         if self._ragged or not samples:
             return join(samples)
         return combine(samples)
-
-
-def _words(row: Array) -> Array:
-    """Return a view of a contiguous row as float32, the only type that is stored on disk."""
-    return row.reshape(-1).view(np.float32)

@@ -39,7 +39,7 @@ from workflow.data.protocols import SELF_CHECK
 from workflow.data.types import Array
 from workflow.errors import ChangedCode, CheckpointError
 from workflow.state import plugin_code
-from workflow.streams.global_state import GlobalState
+from workflow.system.global_state import GlobalState
 from workflow.system.tracebacks import describe_error
 
 log = logging.getLogger(__name__)

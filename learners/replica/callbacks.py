@@ -30,7 +30,7 @@ from workflow.errors import ConfigError, DataError
 from workflow.scoring.callbacks import METHOD, STOP, CallbackRequest, CallbackResults
 from workflow.scoring.score_units import Scoring, ValidationArrays
 from workflow.state.images import MAX_BYTES
-from workflow.streams.global_state import GlobalState
+from workflow.system.global_state import GlobalState
 from workflow.system.install import install_command
 from workflow.system.tracebacks import describe_error
 

@@ -11,7 +11,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-import zarr
 
 from benchmarks.peers.published_replay import FirstSlots
 from learners.replay import Shard
@@ -118,7 +117,7 @@ def test_any_keep_goes_with_any_evict_and_any_draw():
 def test_what_lies_on_disk_comes_back_bit_for_bit(choices, tmp_path):
     spilled = shard(choices, memory_bytes=5 * 4 * (2 * POINTS + 2), folder=tmp_path)  # 5 of 15
     assert go_on(spilled, 0, 80) == go_on(shard(choices), 0, 80)
-    on_disk = {int(row[0]) for row in zarr.open_array(tmp_path / "spectrum")[:]}
+    on_disk = {*np.fromfile(tmp_path / "spectrum.rows", np.float32)[::2].astype(int)}
     held = spilled.contents()
     assert len(on_disk) == 10
     assert on_disk <= {*iterations(held["now"]), *iterations(held["reservoir"])}

@@ -233,7 +233,7 @@ def test_a_reader_holds_one_iteration_at_a_time_and_arrays_outlive_it(carrier):
 
 def test_the_writer_counts_and_refuses_a_put_after_its_goodbye(tmp_path):
     for writer in (
-        MemoryStream(name="s", pressure=streams.Backpressure(queue=9)),
+        MemoryStream(name="s", pressure=streams.Backpressure(queue=9), series=kit.series()),
         streams.open_writer("bp5", tmp_path / "x.bp5", kit.series()),
         streams.open_writer("zarr", tmp_path / "x.zarr", kit.series()),
     ):

@@ -92,7 +92,7 @@ def main(path, readers, choice, parameters):
 
 def tell(writer, error=""):
     missed = [(m.iteration, m.fate, m.why) for m in writer.missed()]
-    pump = getattr(writer, "writer_pid", None)
+    pump = writer._writer.pid if hasattr(writer, "_writer") else None
     facts = {"stats": dict(writer.stats()), "missed": missed, "error": error, "pump": pump}
     print(json.dumps(facts), flush=True)
 

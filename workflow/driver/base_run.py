@@ -684,8 +684,7 @@ class BaseRun(ABC):
 
     def _local_actors(self) -> list[ActorHandle]:
         handles = [*self._training_actors(), *self.feed.servers]
-        handles += [r.node for r in self.ingest.readers.values()]
-        handles += [p.node for p in self.ingest.stream_join.streams if p.node is not None]
+        handles += [reader.node for reader in self.ingest.all_readers()]
         if (ordered := self.ingest.in_flight.ordered) is not None:
             handles += ordered.actors.started.values()
         here = socket.gethostname()  # a remote pid would name an unrelated local process

@@ -216,12 +216,7 @@ class Conclusion:
     def _live_actors(self) -> list[ActorHandle]:
         return [
             *(member.node for member in self._learners.able()),
-            *(reader.node for reader in self._ingest.readers.values() if reader.disconnected),
-            *(
-                p.node
-                for p in self._ingest.stream_join.streams
-                if p.node is not None and p.disconnected
-            ),
+            *(reader.node for reader in self._ingest.all_readers() if reader.disconnected),
             *self._feed.servers,
             *self._training.reducers.nodes,
         ]

@@ -4,7 +4,7 @@
     TransformActor.poll                                     PollResult
     TransformActor.transform             TransformRequest   TransformResult
     TransformActor.poll_and_transform    Share              PollResult, with `transformed`
-    TransformActor.copy_boxes            boxes              ReadResult
+    TransformActor.copy_boxes            TransformRequest   ReadResult
     TransformActor.transform_copied      TransformRequest   TransformResult
     SecondaryStreamActor.poll                               PollResult
     SecondaryStreamActor.read_boxes      boxes              ReadResult

@@ -6,46 +6,29 @@ An ensemble has its readers do the same, by marking them in the merged output.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Protocol, runtime_checkable
 
 from workflow.data.arrays.ranges import Draw
-from workflow.data.protocols import Arrival, Transform
+from workflow.data.protocols import Transform
 from workflow.data.types import Box, Dropped, Frame
 from workflow.data.windows import Instant
 from workflow.ingest import chain as chains
-from workflow.streams.openpmd.iteration import MainOutput, open_layout, records_to_copy
-from workflow.streams.openpmd.schema import Layout
+from workflow.streams.openpmd.iteration import Iteration, MainOutput, open_layout, records_to_copy
 from workflow.streams.openpmd.step import StreamWarnings
-
-
-@runtime_checkable
-class Joinable(Protocol):
-    """What the arrivals of all built-in readers offer; see `Iteration`."""
-
-    def copy(self, records: Collection[str] | None = None) -> Layout: ...
-
-    def read_joined(
-        self,
-        main: MainOutput,
-        boxes: Sequence[Box],
-        records: Sequence[str],
-        draw: Draw | None = None,
-    ) -> list[Frame | Dropped]: ...
+from workflow.streams.readers.proxy import ProxyArrival
 
 
 @dataclass(frozen=True)
 class SecondaryOutput:
     """An open or copied output, with the `interval` of its frames."""
 
-    arrival: Arrival
+    arrival: Iteration | ProxyArrival
     chain: Sequence[Transform]
     interval: Instant | None
 
     def copy(self, stream: str, warnings: StreamWarnings) -> SecondaryOutput:
         """Copy what the chain uses, and the positions that assign its particles to boxes."""
-        assert isinstance(self.arrival, Joinable)
         used = chains.offered_records(self.chain, self.arrival.offers())
         copied = self.arrival.copy(records_to_copy(used, self.arrival.offers()))
         return replace(self, arrival=open_layout(copied, stream, warnings))
@@ -54,7 +37,6 @@ class SecondaryOutput:
         self, main: MainOutput, boxes: Sequence[Box], draw: Draw | None = None
     ) -> list[Frame | Dropped]:
         """Return a frame for each of some main boxes, with the used records that those lack."""
-        assert isinstance(self.arrival, Joinable)
         in_main = chains.offered_records(self.chain, main.records)
         used = chains.offered_records(self.chain, self.arrival.offers())
         records = [record for record in used if record not in in_main]

@@ -159,7 +159,7 @@ class Backlog[T]:
     def __init__(self, pressure: Backpressure) -> None:
         self._pressure = pressure
         self._waiting: deque[BacklogEntry[T]] = deque()
-        self.in_memory = self.on_disk = 0  # iterations
+        self.in_memory = 0  # iterations
         self.disk_bytes = 0
         self.spilled = self.taken = self.high_water = 0
 
@@ -210,7 +210,6 @@ class Backlog[T]:
         if place is Destination.MEMORY:
             self.in_memory += 1
         else:
-            self.on_disk += 1
             self.disk_bytes += size
             self.spilled += 1
         self.high_water = max(self.high_water, len(self._waiting))
@@ -231,6 +230,5 @@ class Backlog[T]:
         if oldest.place is Destination.MEMORY:
             self.in_memory -= 1
         else:
-            self.on_disk -= 1
             self.disk_bytes -= oldest.size
         return oldest

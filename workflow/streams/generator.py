@@ -16,10 +16,10 @@ from workflow.data.protocols import Producer
 from workflow.data.types import Frame, Hosting, Series
 from workflow.errors import ConfigError, DataError
 from workflow.streams.array_frames import FrameBuilder
-from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.labels import check_parameters
 from workflow.streams.openpmd.layout import GENERATOR
 from workflow.streams.openpmd.schema import off_grid_shape, record_of
+from workflow.system.global_state import GlobalState
 
 WHERE = "source.producer"
 HAS_GRID = "has_grid"  # a key of the producer that is no argument of its function

@@ -10,7 +10,6 @@ import sys
 import sysconfig
 import time
 from contextlib import suppress
-from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -126,18 +125,12 @@ def start_time(pid: int) -> str | None:
 
     Process ids are reused; together with this value they identify a process.
     """
-    try:
-        process = psutil.Process(int(pid))
-        # An exiting process releases its memory before its peers see its sockets close.
-        return _start_ticks(process) if process.memory_info().vms else None
-    except GONE:
+    try:  # not through psutil, which is too slow for a writer that asks this at every output
+        stat = stat_path(pid).read_bytes()
+    except OSError:
         return None
-
-
-@lru_cache(maxsize=256)  # a Process compares by id and start time
-def _start_ticks(process: psutil.Process) -> str:
-    booted = psutil.boot_time()
-    return str(round((process.create_time() - booted) * os.sysconf("SC_CLK_TCK")))
+    facts = stat.rpartition(b")")[2].decode().split()  # the name before them may contain anything
+    return None if not facts or facts[0] in "ZX" or int(facts[6]) & EXITING else facts[19]
 
 
 def started_at_s() -> float:
@@ -145,15 +138,6 @@ def started_at_s() -> float:
     ticks = int(start_time(os.getpid()) or 0) + 1  # the kernel rounds down
     age_s = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
     return time.time() - age_s
-
-
-def parse_start_time(stat: str) -> str | None:
-    """Return `start_time` from the text of `stat_path(pid)`.
-
-    A stream's writer checks each reader twice per iteration, and keeps that file open to do so.
-    """
-    facts = stat.rpartition(")")[2].split()  # the name before them may contain anything
-    return None if not facts or facts[0] in "ZX" or int(facts[6]) & EXITING else facts[19]
 
 
 def is_alive(pid: int, born: str | None = None) -> bool:

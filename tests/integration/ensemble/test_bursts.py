@@ -17,12 +17,13 @@ from workflow.data.tiles import tiled
 from workflow.ingest.actors import member_actor
 from workflow.ingest.ensemble import feeds
 from workflow.ingest.ensemble.design import MemberSpec
-from workflow.ingest.ensemble.feeds import LayoutOpener, open_layout
+from workflow.ingest.ensemble.feeds import open_layout
 from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.messages import MemberRequest
-from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.bursts import MOST_OUTPUTS
+from workflow.streams.openpmd.layout_opener import LayoutOpener
 from workflow.streams.openpmd.step import StreamWarnings
+from workflow.system.global_state import GlobalState
 
 
 def feed_of(seed=3, **arguments):

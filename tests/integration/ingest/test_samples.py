@@ -326,4 +326,4 @@ def test_overlapping_boxes_are_refused():
     with pytest.raises(DataError, match=r"Boxes 0 .* and 1 .* overlap"):
         build_layout(kit.series(), both, "variable_based")
     with pytest.raises(DataError, match="overlap"):
-        MemoryStream(name="s").put(both)
+        MemoryStream(name="s", series=kit.series()).put(both)

@@ -232,8 +232,8 @@ def test_a_partners_reader_that_is_gone_is_replaced_and_nothing_stands_still(
     def strike(intake):
         (partner,) = intake.stream_join.streams
         if partner.newest >= 10 and not struck:
-            struck.append(partner.node.pid)
-            os.kill(partner.node.pid, number)
+            struck.append(partner.reader.node.pid)
+            os.kill(partner.reader.node.pid, number)
 
     rig, balance = run(tmp_path / "run", "--pace", 0.4, on_turn=strike, silent_s=3)
     assert struck

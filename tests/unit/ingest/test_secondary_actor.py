@@ -4,17 +4,20 @@ from transforms.spectrum import LogSpectrum
 from workflow.data.types import Box, Dropped, StreamState
 from workflow.errors import StreamBroken
 from workflow.ingest.actors.secondary_actor import SecondaryStreamActor
-from workflow.streams.openpmd.iteration import MainOutput
+from workflow.streams.openpmd.iteration import Iteration, MainOutput
 from workflow.streams.sst.contact import Contact
 
 BOXES = (Box(index=0, offset=(0, 0), extent=(4, 4)), Box(index=1, offset=(0, 4), extent=(4, 4)))
 
 
-class Breaks:
+class Breaks(Iteration):
     """A stream whose producer dies during the transfer of its first iteration."""
 
     iteration, time_s, dt_s, boxes, name = 30, 0.0, 1.0, BOXES, "radiation"
-    polled = False
+    polled, member = False, None
+
+    def __init__(self):
+        pass
 
     def poll(self):
         found, self.polled = None if self.polled else self, True

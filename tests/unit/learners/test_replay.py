@@ -335,8 +335,7 @@ def test_a_disk_that_takes_or_gives_no_samples_is_named(tmp_path):
     with pytest.raises(DataError, match=r"replay\.memory_mb: cannot store samples in .*/file"):
         filled(1, memory_bytes=1, folder=tmp_path / "file")
     made = filled(6, memory_bytes=1, folder=tmp_path / "replay")
-    (on_disk,) = (tmp_path / "replay" / "particles" / "c").rglob("0/0/0")
-    os.truncate(on_disk, 16 * 6)  # the index of the six
+    os.truncate(tmp_path / "replay" / "particles.rows", 0)
     with pytest.raises(DataError, match="the file is truncated"):
         made.batch(0, {})
 

@@ -7,7 +7,7 @@ import pytest
 
 from producers import survey
 from producers.survey import PlasmaSurvey, relative_density
-from workflow.data.types import Box, Frame, Unit
+from workflow.data.types import Box, Frame, Grid, Series, Unit
 from workflow.monitor.thumbnails import decode_thumbnail, momentum_thumbnails
 from workflow.streams.memory import MemoryStream
 
@@ -41,7 +41,9 @@ def frames(iteration, arrays):
 
 
 def events_of(arrays, iterations=range(0, 200, 10)):
-    stream = MemoryStream(name="s")
+    grid = Grid(shape=CELLS, spacing_m=(1.0, 1.0))
+    series = Series(grid=grid, dt_s=1e-15, software="test", meshes=frozenset("EB"))
+    stream = MemoryStream(name="s", series=series)
     reader, looks = stream.reader(), PlasmaSurvey(["e"])
     found = []
     for iteration in iterations:

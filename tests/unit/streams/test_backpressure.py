@@ -61,13 +61,13 @@ def test_what_is_put_is_taken_in_order_or_dropped_by_the_choice_and_bounds_hold(
             waiting.append(number)
         assert backlog.in_memory <= limit
         assert 0 <= backlog.disk_bytes <= room
-        assert len(backlog) == len(waiting) == backlog.in_memory + backlog.on_disk
+        assert len(backlog) == len(waiting) >= backlog.in_memory
         assert backlog.high_water >= len(waiting)
     put = [number for number, size in enumerate(orders) if size is not None]
     assert sorted(taken + dropped + refused + waiting) == put
     assert taken == sorted(taken)
     assert [entry.item for entry in backlog.clear()] == waiting
-    assert len(backlog) == backlog.in_memory == backlog.on_disk == backlog.disk_bytes == 0
+    assert len(backlog) == backlog.in_memory == backlog.disk_bytes == 0
 
 
 @given(on_full=st.sampled_from(["drop_oldest", "latest"]), queue=st.integers(1, 4), orders=orders)

@@ -18,7 +18,7 @@ def iterations(reader):
 
 
 def test_a_full_stream_says_so_and_does_not_wait():
-    stream = MemoryStream(name="s", pressure=Backpressure(queue=2))
+    stream = MemoryStream(name="s", pressure=Backpressure(queue=2), series=kit.series())
     reader = stream.reader()
     stream.put(kit.frames(10))
     assert not stream.full()
@@ -69,7 +69,9 @@ def test_a_reader_that_stands_still_gets_what_it_gets_between_processes(
 
 
 def test_readers_share_one_queue_so_that_an_iteration_is_for_all_or_for_none():
-    stream = MemoryStream(name="s", pressure=Backpressure(on_full="latest"), readers=2)
+    stream = MemoryStream(
+        name="s", pressure=Backpressure(on_full="latest"), readers=2, series=kit.series()
+    )
     fast, slow = stream.reader("a"), stream.reader("b")
     for iteration in range(4):
         stream.put(kit.frames(iteration))
@@ -100,7 +102,9 @@ def test_a_spill_comes_back_bit_equal_and_waits_when_its_disk_share_is_full(tmp_
 
 
 def test_an_abandoned_queue_is_lost_and_told():
-    stream = MemoryStream(name="s", pressure=Backpressure(on_full="drop_newest"))
+    stream = MemoryStream(
+        name="s", pressure=Backpressure(on_full="drop_newest"), series=kit.series()
+    )
     reader = stream.reader()
     for iteration in range(3):
         stream.put(kit.frames(iteration))
@@ -111,7 +115,7 @@ def test_an_abandoned_queue_is_lost_and_told():
 
 
 def test_a_reader_never_sees_the_producers_later_writes():
-    stream = MemoryStream(name="s")
+    stream = MemoryStream(name="s", series=kit.series())
     reader = stream.reader()
     buffer = np.zeros(3, np.float32)
     frame = replace(kit.frames(10)[0], arrays={"e/weighting": buffer})
@@ -124,7 +128,7 @@ def test_a_reader_never_sees_the_producers_later_writes():
 
 
 def test_every_awaited_reader_gets_every_iteration_and_a_late_one_what_follows():
-    stream = MemoryStream(name="s", pressure=Backpressure(queue=3), readers=2)
+    stream = MemoryStream(name="s", pressure=Backpressure(queue=3), readers=2, series=kit.series())
     first = stream.reader("a")
     stream.put(kit.frames(10))
     second = stream.reader("b")
@@ -136,7 +140,7 @@ def test_every_awaited_reader_gets_every_iteration_and_a_late_one_what_follows()
 
 
 def test_a_reader_that_left_holds_nobody_up():
-    stream = MemoryStream(name="s", pressure=Backpressure(queue=1), readers=2)
+    stream = MemoryStream(name="s", pressure=Backpressure(queue=1), readers=2, series=kit.series())
     gone, here = stream.reader(), stream.reader()
     stream.put(kit.frames(10))
     gone.close()
@@ -145,7 +149,7 @@ def test_a_reader_that_left_holds_nobody_up():
 
 
 def test_an_abandoned_stream_is_lost_and_not_ended():
-    stream = MemoryStream(name="s")
+    stream = MemoryStream(name="s", series=kit.series())
     reader = stream.reader()
     stream.put(kit.frames(10))
     stream.abandon()

@@ -6,10 +6,10 @@ import socket
 import threading
 import time
 
+import psutil
 import pytest
 
-from workflow.streams.sst.presence import ProcessWatch
-from workflow.system.processes import parse_start_time, start_time, stat_path
+from workflow.system.processes import is_alive, start_time
 
 pytestmark = pytest.mark.slow
 
@@ -21,10 +21,9 @@ def hold(end):
     time.sleep(1000)
 
 
-def test_start_times_equal_the_kernel_ticks_that_stored_journals_hold():
-    assert (
-        start_time(os.getpid()) == parse_start_time(stat_path(os.getpid()).read_text()) is not None
-    )
+def test_start_times_are_the_kernel_ticks_that_stored_journals_hold():
+    since_boot_s = psutil.Process().create_time() - psutil.boot_time()
+    assert int(start_time(os.getpid())) == round(since_boot_s * os.sysconf("SC_CLK_TCK"))
 
 
 def test_a_process_whose_sockets_closed_is_not_taken_for_a_living_one():
@@ -37,10 +36,10 @@ def test_a_process_whose_sockets_closed_is_not_taken_for_a_living_one():
             child.start()
             theirs.close()
             assert ours.recv(1) == b"!"
-            presence = ProcessWatch(child.pid, start_time(child.pid))
-            assert presence.lives()
+            born = start_time(child.pid)
+            assert is_alive(child.pid, born)
             os.kill(child.pid, 9)
             assert ours.recv(1) == b""
-            assert not presence.lives()
+            assert not is_alive(child.pid, born)
             child.join()
-            assert not presence.lives()
+            assert not is_alive(child.pid, born)

@@ -26,7 +26,6 @@ from workflow.errors import BillowError
 from workflow.ingest import chain as chains
 from workflow.ingest.box_choice import BoxChoice
 from workflow.ingest.ensemble.design import Design, MemberSpec
-from workflow.ingest.ensemble.feeds import LayoutOpener
 from workflow.ingest.ensemble.members import MemberProducer
 from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.partition import shard_of
@@ -34,6 +33,7 @@ from workflow.ingest.sample_count import SampleCounter, without_window_warnings
 from workflow.streams.files.series import detect_engine
 from workflow.streams.generator import is_generator
 from workflow.streams.layouts.numbering import MAX_LISTED, ListedOutput, Stamp
+from workflow.streams.openpmd.layout_opener import LayoutOpener
 from workflow.training.replay.pacing import make_pacing
 
 NO_LENGTH = "the source does not state its length"

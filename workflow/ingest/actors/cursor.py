@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
 from workflow import streams
 from workflow.data.abilities.source_abilities import member_of
@@ -25,9 +25,6 @@ from workflow.streams.openpmd.step import StreamWarnings, take_warnings
 from workflow.streams.readers.proxy import ProxyReader
 from workflow.streams.sst.contact import Contact
 
-if TYPE_CHECKING:
-    from workflow.streams.layouts.spec import SourceLayout
-
 log = logging.getLogger(__name__)
 
 ADMISSION_S = 0.1  # for which one call of `open` waits for the writer
@@ -36,20 +33,9 @@ MakeReader = Callable[[str, Contact], StreamReader]
 
 
 def open_stream(
-    name: str,
-    contact: Contact,
-    *,
-    engine: str,
-    parameters: dict[str, str],
-    silence_s: float,
-    deadline_s: float,
-    lost_s: float,
-    foreign: bool,
-    idle_s: float | None = None,
-    layout: SourceLayout | None = None,
-    validate_every: int = 2,
+    name: str, contact: Contact, *, engine: str, foreign: bool, **options: Any
 ) -> StreamReader:
-    """Open a stream in the process that will read it.
+    """Open a stream in the process that will read it. See `open_reader` for the options.
 
     Billow's producers wait for their initial readers and admit them at once. External writers and
     late connections may take long, and killing a reader meanwhile must not harm the writer, so
@@ -60,15 +46,9 @@ def open_stream(
         Path(contact.path),
         contact=contact if contact.text else None,
         name=name,
-        parameters=parameters,
-        silence_s=silence_s,
-        deadline_s=deadline_s,
-        lost_s=lost_s,
-        idle_s=idle_s,
-        layout=layout,
-        validate_every=validate_every,
         apart=engine == "sst" and (foreign or contact.late),
         admission="polled",
+        **options,
     )
 
 
@@ -89,11 +69,12 @@ class StreamCursor:
     def __init__(
         self,
         name: str,
-        make_reader: MakeReader,
+        make_reader: MakeReader | None,
         tiles: Tiles | None = None,
         chain: Sequence[Transform] = (),
     ) -> None:
         self.intervals = OutputIntervals(chain)
+        self.stream = ""
         self._name = name
         self._make_reader = make_reader
         self._tiles = tiles
@@ -132,6 +113,7 @@ class StreamCursor:
 
     def _connect(self, stream: str, contact: Contact) -> None:
         self.close()
+        assert self._make_reader is not None
         self._reader = self._make_reader(stream, contact)
         self._reported_state = None
         self._numbers = Progressions()
@@ -168,6 +150,12 @@ class StreamCursor:
             self._empty_since = empty_since
             return 0.0
         self._empty_since = None
+        self.hold(self.reader.name, written)
+        return now - empty_since
+
+    def hold(self, stream: str, written: Arrival) -> None:
+        """Make an open iteration of a stream the `arrival`."""
+        self.stream = stream
         self.arrival = written  # so that it stays held if it cannot be tiled
         arrival = self.arrival = tiled(written, self._tiles)
         self._check_tiles(arrival)
@@ -178,7 +166,9 @@ class StreamCursor:
             self._repeats[arrival.iteration] += 1
         self._numbers.add(arrival.iteration)
         self._boxes_seen += len(arrival.boxes)
-        return now - empty_since
+
+    def bytes_read(self) -> float:
+        return self._reader.stats().get("bytes_read", 0) if self._reader else 0
 
     def _describe(self, arrival: Arrival) -> IterationInfo:
         stats = self.reader.stats()

@@ -7,7 +7,7 @@ and the resulting samples leave the actor.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any
@@ -15,11 +15,10 @@ from typing import Any
 from workflow.data.arrays.stored import LARGE_BYTES
 from workflow.data.protocols import Transform
 from workflow.data.tiles import Tiles, tiled
-from workflow.data.types import StreamState
 from workflow.errors import BillowError
 from workflow.ingest import chain as chains
 from workflow.ingest.actors.transform_actor import TransformActor
-from workflow.ingest.ensemble.feeds import Feed, LayoutOpener, Output
+from workflow.ingest.ensemble.feeds import Feed, Output
 from workflow.ingest.ensemble.idle_helpers import close_idle_helpers
 from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.messages import (
@@ -33,6 +32,7 @@ from workflow.ingest.messages import (
 )
 from workflow.streams.openpmd import bursts
 from workflow.streams.openpmd.iteration import Iteration
+from workflow.streams.openpmd.layout_opener import LayoutOpener
 from workflow.streams.openpmd.step import take_warnings
 from workflow.streams.sst.contact import Contact
 from workflow.streams.status import OVER
@@ -47,28 +47,6 @@ class _OpenFeed:
     open_layout: LayoutOpener
     count: int = 0  # outputs so far
     size_bytes: int = 0  # of the last one
-
-
-class _HeldOutputReader:
-    """The `StreamReader` through which a `TransformActor` receives a held output."""
-
-    def __init__(self) -> None:
-        self.name = ""
-        self.next: Iteration | None = None
-
-    def poll(self) -> Iteration | None:
-        arrival = self.next
-        self.next = None
-        return arrival
-
-    def state(self) -> StreamState:
-        return StreamState.RUNNING
-
-    def stats(self) -> Mapping[str, float]:
-        return {}
-
-    def close(self) -> None:
-        self.next = None
 
 
 class MemberActor:
@@ -87,9 +65,9 @@ class MemberActor:
         self._queue = queue
         self._chain = chain
         self._tiles = tiles
-        self._reader = _HeldOutputReader()
+        self._stream = ""
         self._transform_actor = TransformActor(
-            make_reader=lambda name, contact: self._reader, chain=chain, tiles=tiles, **arguments
+            make_reader=None, chain=chain, tiles=tiles, **arguments
         )
         self._feeds: dict[int, _OpenFeed] = {}
         self._held: dict[OutputId, Iteration] = {}
@@ -97,8 +75,7 @@ class MemberActor:
 
     def open(self, stream: str, contact: Contact) -> None:
         """Set the name of the merged stream."""
-        self._reader.name = stream
-        self._transform_actor.open(stream, contact)
+        self._stream = stream
 
     def exchange(self, request: MemberRequest, wait_s: float) -> MemberResult | tuple[Any, ...]:
         """Carry out a request, and poll the feeds.
@@ -125,7 +102,7 @@ class MemberActor:
         updates: dict[int, FeedUpdate] = {}
         for number, make in request.opens.items():
             try:
-                self._feeds[number] = _OpenFeed(make(), LayoutOpener(self._reader.name))
+                self._feeds[number] = _OpenFeed(make(), LayoutOpener(self._stream))
             except BillowError as e:
                 updates[number] = FeedUpdate(failure=str(e))
         began = time.monotonic()
@@ -160,8 +137,7 @@ class MemberActor:
         arrival.iteration = output.transform.iteration
         arrival.member = output.member
         arrival.parameters = output.parameters
-        self._reader.next = arrival
-        self._transform_actor.poll()
+        self._transform_actor.cursor.hold(self._stream, arrival)
         return self._transform_actor.transform(output.transform)
 
     def _poll(self, wait_s: float) -> dict[int, FeedUpdate]:

@@ -18,8 +18,9 @@ from workflow.ingest import chain as chains
 from workflow.ingest.actors.cursor import MakeReader, StreamCursor, transferred_bytes
 from workflow.ingest.messages import Admission, PollResult, ReadResult
 from workflow.ingest.secondary_records import SecondaryOutput
-from workflow.streams.openpmd.iteration import MainOutput
+from workflow.streams.openpmd.iteration import Iteration, MainOutput
 from workflow.streams.openpmd.step import StreamWarnings
+from workflow.streams.readers.proxy import ProxyArrival
 from workflow.streams.readers.step_reader import StepReader
 from workflow.streams.sst.contact import Contact
 
@@ -99,7 +100,7 @@ class SecondaryStreamActor:
     # ------------------------------------------------------------ internals
 
     def _held(self) -> SecondaryOutput:
-        assert self._cursor.arrival is not None
+        assert isinstance(self._cursor.arrival, Iteration | ProxyArrival)
         return SecondaryOutput(self._cursor.arrival, self._chain, self._cursor.intervals.latest)
 
     def _release(self) -> None:

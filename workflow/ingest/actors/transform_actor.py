@@ -68,7 +68,7 @@ class TransformActor:
 
     Args:
         name: Name of the actor.
-        make_reader: Opens the stream in the actor's process.
+        make_reader: Opens the stream in the actor's process, unless its `cursor` is given outputs.
         chain: The transforms, in order.
         normaliser: Measures the normalisation statistics of training samples, if given.
         seed: The seed of the run.
@@ -85,7 +85,7 @@ class TransformActor:
         self,
         *,
         name: str,
-        make_reader: MakeReader,
+        make_reader: MakeReader | None,
         chain: Sequence[Transform],
         normaliser: Normaliser | None,
         seed: int,
@@ -98,7 +98,7 @@ class TransformActor:
         assumptions: Assumptions | None = None,
     ) -> None:
         self.name = name
-        self._cursor = StreamCursor(name, make_reader, tiles, chain)
+        self.cursor = StreamCursor(name, make_reader, tiles, chain)
         self._chains = chains.MemberChains(chain)
         self._chain = self._chains.shared
         self._describer = FrameDescriber(self._chain)
@@ -135,7 +135,7 @@ class TransformActor:
         """Clear the buffer and connect to a stream; see `StreamCursor.open`."""
         self._copies.clear()
         self._deferred_error = None
-        return self._cursor.open(stream, contact)
+        return self.cursor.open(stream, contact)
 
     def poll(self) -> PollResult | None:
         """Return the next iteration's metadata, a change of state, or None if neither."""
@@ -143,7 +143,7 @@ class TransformActor:
         if error is not None:
             self._deferred_error = None
             raise error
-        polled = self._cursor.poll()
+        polled = self.cursor.poll()
         if polled is not None and polled.iteration is not None:
             missing = chains.missing_records(self._chain, polled.iteration.records)
             polled.iteration.usable = not missing
@@ -151,7 +151,7 @@ class TransformActor:
 
     def fileno(self) -> int | None:
         """Return a descriptor that becomes readable when `poll` may find something, if any does."""
-        return self._cursor.fileno()
+        return self.cursor.fileno()
 
     def transform(self, request: TransformRequest) -> tuple[Any, ...]:
         """Read and transform boxes of the iteration that `poll` found.
@@ -165,8 +165,7 @@ class TransformActor:
         records = chains.records_to_read(self._chain, arrival.offers())
         if request.planes:
             result.plane_sums, result.read_bytes = sum_planes(arrival, request.planes, records)
-        self._examine(arrival, request.examined, records, result)
-        copied = self._read(arrival, request.boxes, records, result)
+        copied = self._read(arrival, request, records, result)
         with scans.once_for(copied.arrays() if self._borrows else ()):
             values = self._make_samples(copied, request, result)
         if request.poll_next:
@@ -207,7 +206,7 @@ class TransformActor:
     def _own_request(
         self, info: IterationInfo, slots: int, share: Share | None
     ) -> TransformRequest:
-        stream = self._cursor.reader.name
+        stream = self.cursor.stream
         shards = partition.shards_of(stream, info.number, info.boxes, self._shards)
         boxes = info.boxes
         groups: Sequence[int] = range(len(self._groups))
@@ -218,29 +217,18 @@ class TransformActor:
             iteration=info.number, boxes=boxes, shards=shards, groups=groups, slots=slots
         )
 
-    def copy_boxes(
-        self,
-        iteration: int,
-        boxes: Sequence[Box],
-        pending: Collection[int],
-        examined: Sequence[Box] = (),
-    ) -> ReadResult:
+    def copy_boxes(self, request: TransformRequest, pending: Collection[int]) -> ReadResult:
         """Buffer boxes of the iteration that `poll` found, with those needed records that it has.
 
-        Args:
-            iteration: Its number.
-            boxes: The boxes assigned to this actor.
-            pending: The iterations that the driver still waits for. Others leave the buffer.
-            examined: See `TransformRequest`.
+        Iterations that are no longer `pending` in the driver leave the buffer.
         """
-        arrival = self._held(iteration)
+        arrival = self._held(request.iteration)
         self._copies = {n: copied for n, copied in self._copies.items() if n in pending}
-        result = ReadResult(iteration=iteration)
+        result = ReadResult(iteration=request.iteration)
         records = chains.offered_records(self._chain, arrival.offers())
-        self._examine(arrival, examined, records, result)
-        copied = self._read(arrival, boxes, records, result)
-        if boxes:
-            self._copies[iteration] = copied
+        copied = self._read(arrival, request, records, result)
+        if request.boxes:
+            self._copies[request.iteration] = copied
         return result
 
     def transform_copied(
@@ -257,12 +245,12 @@ class TransformActor:
 
     def close(self) -> None:
         """Disconnect from the stream."""
-        self._cursor.close()
+        self.cursor.close()
 
     # ------------------------------------------------------------ reading
 
     def _held(self, iteration: int) -> Arrival:
-        arrival = self._cursor.arrival
+        arrival = self.cursor.arrival
         assert arrival is not None, "no iteration is held; poll first"
         assert arrival.iteration == iteration, (arrival.iteration, iteration)
         return arrival
@@ -287,15 +275,20 @@ class TransformActor:
             result.evidence.append(found)
 
     def _read(
-        self, arrival: Arrival, boxes: Sequence[Box], records: Sequence[str], result: ReadResult
+        self,
+        arrival: Arrival,
+        request: TransformRequest,
+        records: Sequence[str],
+        result: ReadResult,
     ) -> CopiedBoxes:
         """Copy the boxes that the chain selects, release the iteration, and fill in `result`."""
+        self._examine(arrival, request.examined, records, result)
         began = time.monotonic()
-        bytes_before = self._bytes_read()
-        stream = self._cursor.reader.name
+        bytes_before = self.cursor.bytes_read()
+        stream = self.cursor.stream
         selected = []
         dropped = []
-        for box in boxes:
+        for box in request.boxes:
             if chains.selects_box(self._chain, box):
                 selected.append(box)
             else:
@@ -311,21 +304,18 @@ class TransformActor:
         if unbounded and any("/position" in record for record in records):
             draw = None  # such a box spans its particles, so all of them are needed
 
-        frames, failure = self._cursor.read(selected, records, draw)
+        frames, failure = self.cursor.read(selected, records, draw)
         lost = []
         if failure:
             lost = [(Key(stream, result.iteration, box.index), failure) for box in selected]
 
         # The reader also counts the positions that it scanned to assign particles to boxes.
-        counted = int(self._bytes_read() - bytes_before)
+        counted = int(self.cursor.bytes_read() - bytes_before)
         result.read_s = time.monotonic() - began
         result.read_bytes += max(counted, transferred_bytes([*frames, *surveyed, *weights]))
         if self._survey is not None:
             result.events = self._survey.events()
         return CopiedBoxes(list(frames), dropped, lost)
-
-    def _bytes_read(self) -> float:
-        return self._cursor.reader.stats().get("bytes_read", 0)
 
     def _checked_draw(
         self, arrival: Arrival, boxes: Sequence[Box]
@@ -412,26 +402,19 @@ def _checksum(frame: Frame) -> int:
 def merge_iteration(
     frames: Sequence[Frame | Dropped], secondary: Sequence[Frame | Dropped]
 ) -> list[Frame | Dropped]:
-    """Apply `merge_frames` to all boxes of an iteration, in linear time."""
-    by_box: dict[int, list[Frame | Dropped]] = {}
-    for other in secondary:
-        by_box.setdefault(other.key.box, []).append(other)
-    return [merge_frames(frame, by_box.get(frame.key.box, ())) for frame in frames]
+    """Add the records of the secondary frames to those of their box. Its own take precedence.
 
-
-def merge_frames(frame: Frame | Dropped, secondary: Sequence[Frame | Dropped]) -> Frame | Dropped:
-    """Add the records of the secondary frames of the same box. The frame's own take precedence.
-
-    The result is `Dropped` if the frame or any of those secondary frames is.
+    The result for a box is `Dropped` if any of its frames is.
     """
-    if isinstance(frame, Dropped):
-        return frame
+    merged = {frame.key.box: frame for frame in frames}
     for other in secondary:
-        if other.key.box != frame.box.index:
+        frame = merged.get(other.key.box)
+        if not isinstance(frame, Frame):
             continue
         if isinstance(other, Dropped):
-            return dataclasses.replace(other, key=frame.key)
-        frame = dataclasses.replace(
+            merged[other.key.box] = dataclasses.replace(other, key=frame.key)
+            continue
+        merged[other.key.box] = dataclasses.replace(
             frame,
             arrays={**other.arrays, **frame.arrays},
             units={**other.units, **frame.units},
@@ -439,4 +422,4 @@ def merge_frames(frame: Frame | Dropped, secondary: Sequence[Frame | Dropped]) -
             dimensions={**other.dimensions, **frame.dimensions},
             interval=other.interval or frame.interval,
         )
-    return frame
+    return list(merged.values())

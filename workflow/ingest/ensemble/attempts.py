@@ -9,11 +9,12 @@ import shutil
 import signal
 import subprocess
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from workflow.config.source import SourceConfig
 from workflow.data.types import Hosting, StreamState
@@ -48,59 +49,48 @@ NOT_INHERITED = ("Queue", "Rendezvous", "Reserve")  # SST parameters that could 
 GUARD = ("/bin/sh", "-c", "trap '' TERM; read _; kill -TERM 0; sleep 2; kill -KILL 0")
 
 
-class Attempt(Protocol):
-    """A running member. `poll` returns its next output or None; a failure raises BillowError."""
+class Attempt(ABC):
+    """A running member. The methods with a default matter only if it is a command."""
 
-    done: bool
+    done = False
     pid: int | None
 
     def unstarted_s(self) -> float:
         """Return for how long its command has run without any output to read, or 0."""
+        return 0.0
 
     def is_streaming(self) -> bool:
         """Return whether its command waits for its outputs to be read."""
+        return False
 
-    def restart_timeout(self) -> None:
+    def restart_timeout(self) -> None:  # noqa: B027
         """Restart the timeout for its next output."""
 
     def last_line(self) -> str:
         """Return the last line of its log, or ""."""
+        return ""
 
-    def connect(self) -> None:
+    def connect(self) -> None:  # noqa: B027
         """Open its live stream before its turn, if there is one yet."""
 
     def final_pace(self) -> Pace | None:
         """Return the pace that its process has left beside its stream, if any."""
+        return None
 
-    def poll(self) -> Output | None: ...
+    @abstractmethod
+    def poll(self) -> Output | None:
+        """Return its next output or None. A failure raises BillowError."""
+
+    @abstractmethod
     def close(self) -> None: ...
 
 
-class FeedAttempt:
+class FeedAttempt(Attempt):
     """A member that its feed computes, or reads from finished files."""
 
     def __init__(self, feed: Feed) -> None:
         self._feed = feed
         self.pid = feed.pid
-        self.done = False
-
-    def unstarted_s(self) -> float:
-        return 0.0
-
-    def is_streaming(self) -> bool:
-        return False
-
-    def restart_timeout(self) -> None:
-        pass
-
-    def last_line(self) -> str:
-        return ""
-
-    def connect(self) -> None:
-        pass
-
-    def final_pace(self) -> Pace | None:
-        return None
 
     def poll(self) -> Output | None:
         output = self._feed.poll()
@@ -114,7 +104,7 @@ class FeedAttempt:
         self._feed.close()
 
 
-class ProcessAttempt:
+class ProcessAttempt(Attempt):
     """Runs a member in an empty folder, and reads its live stream or, afterwards, its files."""
 
     def __init__(
@@ -148,7 +138,6 @@ class ProcessAttempt:
         self._looks = Backoff(SCAN_S, LOOK_S)  # at the expected stream
         self._searches = Backoff(SCAN_S, SEARCH_S)  # for one of another name
         self._began = time.monotonic()
-        self.done = False
         shutil.rmtree(self._folder, ignore_errors=True)  # from before a resume
         is_live = self._output.suffix == ".sst"  # the member may be any ADIOS2 program
         self._folder.mkdir(permissions(0o777) if is_live else 0o777, parents=True)
@@ -158,7 +147,7 @@ class ProcessAttempt:
         except OSError as e:
             self._kill_group()
             raise NodeLost(f"Member {member.index} cannot be started: {e}.") from e
-        self.pid: int | None = self._process.pid
+        self.pid = self._process.pid
 
     def _start(
         self, source: SourceConfig, member: MemberSpec, attempt: int

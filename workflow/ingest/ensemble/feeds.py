@@ -10,15 +10,12 @@ from typing import Any, Protocol
 
 from workflow import streams
 from workflow.data.arrays.digests import digest_of
-from workflow.data.arrays.stored import LARGE_BYTES
 from workflow.data.types import StreamState
 from workflow.errors import NodeLost
 from workflow.ingest.ensemble.used_records import UsedRecords
-from workflow.streams.openpmd.iteration import Iteration, open_layout
 from workflow.streams.openpmd.labels import LABEL, decode_label
-from workflow.streams.openpmd.layout import LayoutStep
+from workflow.streams.openpmd.layout_opener import LayoutOpener
 from workflow.streams.openpmd.schema import BASE, PATCHES, Layout, stored_type
-from workflow.streams.openpmd.step import StreamWarnings
 from workflow.system.output_timer import Pace
 
 SCAN_S = 0.05  # interval between searches for a member's streams
@@ -170,36 +167,6 @@ class UsedDigests:
 
     def close(self) -> None:
         self._feed.close()
-
-
-class LayoutOpener:
-    """Opens the layouts of one feed, and parses small fields only when their form changes."""
-
-    def __init__(self, stream: str) -> None:
-        self._stream = stream
-        self._warnings = StreamWarnings(stream)
-        self._parsed: tuple[object, Iteration] | None = None  # with its form; it keeps its arrays
-
-    def __call__(self, layout: Layout) -> Iteration:
-        """Return the same as `open_layout`."""
-        places = [
-            (
-                name,
-                array.dtype,
-                array.shape,
-                [(start, block.shape) for start, block in array.blocks],
-            )
-            for name, array in layout.variables.items()
-        ]
-        form = (layout.static, places)
-        if self._parsed is not None and self._parsed[0] == form:
-            arrival = self._parsed[1].repeated(LayoutStep(layout), layout.iteration, lambda: None)
-            arrival.read_stamp()
-            return arrival
-        arrival = open_layout(layout, self._stream, self._warnings)
-        may_repeat = layout.static is not None and not arrival.contents.species()
-        self._parsed = (form, arrival) if may_repeat and arrival.size() < LARGE_BYTES else None
-        return arrival
 
 
 def _digest(layout: Layout) -> str:

@@ -14,9 +14,9 @@ from workflow.ingest.ensemble.design import MemberSpec
 from workflow.ingest.ensemble.feeds import Output
 from workflow.ingest.ensemble.members import MemberProducer
 from workflow.streams.generator import GeneratorProducer, is_generator
-from workflow.streams.global_state import GlobalState
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.schema import Layout
+from workflow.system.global_state import GlobalState
 from workflow.system.output_timer import OutputTimer
 from workflow.system.tracebacks import describe_error
 

@@ -11,24 +11,18 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import Any, Literal
 
 import numpy as np
 
 from workflow import streams
-from workflow.data.abilities.transform_abilities import supports
-from workflow.data.protocols import Arrival
-from workflow.data.types import PER_TIME, Array, Frame, Series
+from workflow.data.types import PER_TIME, Array, Frame
 from workflow.ingest.local.offline import find_generations
 from workflow.streams.files.series import detect_engine
+from workflow.streams.openpmd.iteration import Iteration
 from workflow.streams.openpmd.schema import DETECTOR_DIRECTION, DETECTOR_FREQUENCY
 from workflow.streams.readers.copier import POLL_S
 from workflow.streams.status import OVER
-
-
-class DescribesSeries(Protocol):
-    def series(self) -> Series | None:
-        """Return the metadata of the series that an `Arrival` belongs to."""
 
 
 @dataclass(frozen=True)
@@ -54,17 +48,15 @@ def recorded_detectors(paths: Sequence[Path], species: str) -> Detectors | None:
 
 
 @contextmanager
-def _first_iteration(path: Path) -> Iterator[Arrival | None]:
+def _first_iteration(path: Path) -> Iterator[Iteration | None]:
     reader: Any = streams.open_reader(detect_engine(path), path, name=path.name, follow=False)
     with closing(reader):
-        arrival = reader.poll()
-        while arrival is None and reader.state() not in OVER:
+        while (arrival := reader.poll()) is None and reader.state() not in OVER:
             time.sleep(POLL_S)
-            arrival = reader.poll()
         yield arrival
 
 
-def _read_detectors(arrival: Arrival) -> Detectors | None:
+def _read_detectors(arrival: Iteration) -> Detectors | None:
     records = [
         record for record in (DETECTOR_FREQUENCY, DETECTOR_DIRECTION) if record in arrival.offers()
     ]
@@ -82,12 +74,12 @@ def _read_detectors(arrival: Arrival) -> Detectors | None:
     return Detectors(omega, "rad/s", list(directions))
 
 
-def _read_plasma_frequency(arrival: Arrival, species: str) -> float:
+def _read_plasma_frequency(arrival: Iteration, species: str) -> float:
     """Return omega_pe [rad/s], or 0 unless the species are electrons in cells of known volume."""
     records = [f"{species}/{record}" for record in ("weighting", "charge", "mass")]
-    series = arrival.series() if supports(arrival, DescribesSeries) else None
-    if series is None or not set(records) <= set(arrival.offers()):
+    if not set(records) <= set(arrival.offers()):
         return 0.0
+    series = arrival.series()
     if len(series.grid.spacing_m) != 3 and "cell_depth" not in series.attributes:
         return 0.0  # codes disagree on the depth of a 2-D cell
     frames = [one for one in arrival.read(arrival.boxes, records) if isinstance(one, Frame)]

@@ -318,7 +318,7 @@ class _Series(PolledInput[Any]):
             self.empty_at = began  # the last file may still grow
         return None
 
-    def _copy(self, arrival: Arrival) -> Iteration | SecondaryOutput:
+    def _copy(self, arrival: Any) -> Iteration | SecondaryOutput:
         has_followers = bool(self.reader.stats().get("following"))
         return replace(self._selection.copy(arrival, self._intervals), has_followers=has_followers)
 
@@ -330,7 +330,7 @@ class _SecondarySeries(_Series):
     def _warnings(self) -> StreamWarnings:
         return StreamWarnings(self.reader.name)
 
-    def _copy(self, arrival: Arrival) -> SecondaryOutput:
+    def _copy(self, arrival: Any) -> SecondaryOutput:
         try:
             self._intervals.note(arrival)
             held = SecondaryOutput(arrival, self._selection.chain, self._intervals.latest)

@@ -16,7 +16,6 @@ communicate. They may join, leave or fail while the stream runs:
 from __future__ import annotations
 
 import logging
-import os
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -31,9 +30,7 @@ from workflow.data.types import StreamState
 from workflow.errors import (
     BillowError,
     ConfigError,
-    ConsequentLoss,
     DataError,
-    IterationSkipped,
     NodeLost,
     StaleContact,
     StreamBroken,
@@ -53,10 +50,11 @@ from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.in_flight import SKIPPED, InFlight
 from workflow.ingest.scheduling.iteration import InFlightIteration
 from workflow.ingest.scheduling.leases import Leases
-from workflow.ingest.scheduling.readers import STUCK_S, Lease, ReaderState
+from workflow.ingest.scheduling.reader_calls import ReaderCalls
+from workflow.ingest.scheduling.readers import Lease, ReaderState
 from workflow.ingest.scheduling.stream_join import BEHIND_S, SecondaryStream, StreamJoin
 from workflow.runtime.dispatcher import TURN_S, DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs, ProcessInfo
+from workflow.runtime.executor import ActorFuture, ActorHandle, ConcatRefs
 from workflow.runtime.waits import STALLED_S, with_start
 from workflow.streams.sst.contact import Contact, explain_hang
 from workflow.streams.sst.step_range import Bookmark, StepRange, opening_of
@@ -68,8 +66,6 @@ DISAGREEMENT = (
     "the readers get different outputs; set the simulation's SST parameter "
     "StepDistributionMode=AllToAll, or transforms.count=1"
 )
-
-Handler = Callable[[ReaderState, Any], None]  # receives the first result of a reader's call
 
 
 class IngestCoordinator:
@@ -125,6 +121,9 @@ class IngestCoordinator:
         self._can_reread = foreign and not live and not secondary_streams
         self._timeout_s = transforms.timeout_s
         self._open_deadline_s = open_deadline_s
+        self._calls = ReaderCalls(
+            driver, self._on_failed, timeout_s=self._timeout_s, open_deadline_s=open_deadline_s
+        )
         self._describe_producer = describe_producer
         self._known_pieces: dict[str, Source] = {}  # see `packing.unpack`
         self.readers: dict[str, ReaderState] = {}
@@ -149,7 +148,6 @@ class IngestCoordinator:
         self.refusal = ""
         self.handshake_failure = ""
         self._producer_absent = False
-        self._warned: set[str] = set()
 
     @property
     def ready(self) -> deque[InFlightIteration]:
@@ -185,14 +183,8 @@ class IngestCoordinator:
         for reader in self.readers.values():
             reader.reset()  # all first, or `lose` would apply old states to the new stream
         for reader in list(self.readers.values()):
-            if reader.call is None or reader.node.pid is None:  # idle, or being started
-                continue
-            if self._dispatcher.silent_s(reader.call) > STUCK_S:
-                why = f"it hung in '{reader.call.method}' when its stream was lost"
-                self.lose(reader, ConsequentLoss(why))
-                continue
-            self._dispatcher.forget(reader.call)
-            reader.call = None
+            if hung := self._calls.leave_stream(reader):
+                self.lose(reader, hung)
         for name in self._names:
             if name not in self.readers:
                 self._spawn(name)
@@ -295,8 +287,12 @@ class IngestCoordinator:
 
     def leave(self) -> dict[str, ActorFuture]:
         """Disconnect every actor, discarding pending results. Return the close calls by name."""
-        calls = readers.disconnect_all(self.readers.values(), self._executor, self._dispatcher)
-        return calls | self.stream_join.leave()
+        return self._calls.disconnect(self.all_readers())
+
+    def all_readers(self) -> list[ReaderState]:
+        """Return the transform actors, and the readers of the secondary streams."""
+        secondary = (stream.reader for stream in self.stream_join.streams)
+        return [*self.readers.values(), *filter(None, secondary)]
 
     def over(self) -> bool:
         """Return whether the stream has ended or broken and no iteration is in flight."""
@@ -371,7 +367,7 @@ class IngestCoordinator:
         self._call_open(reader, replace(contact, late=late, wanted=self._wanted()))
 
     def _call_open(self, reader: ReaderState, contact: Contact) -> None:
-        self._call(reader, partial(self._on_admission, contact), "open", self.stream, contact)
+        self._calls.make(reader, partial(self._on_admission, contact), "open", self.stream, contact)
 
     def _give_work(self, reader: ReaderState) -> None:
         """Make the next call to a connected reader that is idle and holds no iteration."""
@@ -382,12 +378,11 @@ class IngestCoordinator:
         if reader.leaving and not self._may_get_boxes(reader):
             self._retire(reader)
             return
-        is_sole = len(self.readers) == 1 and reader.is_steady()
-        if is_sole and (lease := self._leases.of_sole_reader(reader)):
+        if reader.is_sole_reader(self.readers) and (lease := self._leases.of_sole_reader(reader)):
             self._grant(reader, lease)
             return
         if reader.state is None and self.stream_join.may_poll(reader):
-            self._call(reader, self._on_polled, "poll", wait_s=self.stream_join.poll_wait_s())
+            self._calls.make(reader, self._on_polled, "poll", wait_s=self.stream_join.poll_wait_s())
 
     def _may_get_boxes(self, reader: ReaderState) -> bool:
         """Return whether a reader has pending boxes, or other readers leave some to it."""
@@ -429,14 +424,15 @@ class IngestCoordinator:
         reader.note_in_sync()
         if self.stream_join.streams:
             pending = [iteration.number for iteration in self.in_flight.pending()]
-            arguments = info.number, request.boxes, pending, request.examined
-            self._call(reader, self._on_copied, "copy_boxes", *arguments, timeouts=request.timeouts)
+            self._calls.make(
+                reader, self._on_copied, "copy_boxes", request, pending, timeouts=request.timeouts
+            )
             return
         may_poll = self.stream_join.may_poll(reader)
         shared = self._shared_lease()
         shares_next = shared is not None and reader.position >= shared.since
         request.poll_next = may_poll and not (shares_next or reader.is_sole_reader(self.readers))
-        self._call(
+        self._calls.make(
             reader,
             self._on_transformed,
             "transform",
@@ -448,7 +444,7 @@ class IngestCoordinator:
     def _transform_copied(self, reader: ReaderState, iteration: InFlightIteration) -> None:
         request = iteration.request_for(reader.name, self.in_flight.groups)
         request.boxes = ()  # the reader has them
-        self._call(
+        self._calls.make(
             reader,
             self._on_transformed,
             "transform_copied",
@@ -473,65 +469,21 @@ class IngestCoordinator:
             **options,
         )
         reader.last_lease = lease
-        self._expect(reader, self._on_gathered, call, slow_s=lease.wait_s)
-
-    def _call(
-        self,
-        reader: ReaderState,
-        handler: Handler,
-        method: str,
-        *arguments: Any,
-        payloads: int = 0,
-        wait_s: float = 0.0,
-        timeouts: float = 1.0,
-    ) -> None:
-        if method != "poll":
-            reader.empty = False
-        call = self._executor.call(
-            reader.node, method, *arguments, payloads=payloads, wait_s=wait_s
-        )
-        self._expect(reader, handler, call, timeouts=timeouts)
-
-    def _expect(
-        self,
-        reader: ReaderState,
-        handler: Handler,
-        call: ActorFuture,
-        *,
-        slow_s: float = 0.0,
-        timeouts: float = 1.0,
-    ) -> None:
-        reader.call = self._dispatcher.expect(
-            call,
-            partial(handler, reader),
-            partial(self._on_failed, reader, call),
-            readers.deadline_of(
-                call, timeout_s=timeouts * self._timeout_s, open_timeout_s=self._open_deadline_s
-            ),
-            slow_s=slow_s,
-        )
+        self._calls.expect(reader, self._on_gathered, call, slow_s=lease.wait_s)
 
     # ------------------------------------------------------------ results
 
-    def _on_started(self, reader: ReaderState, process: ProcessInfo) -> None:
-        self._driver.started(reader.node, process)
-        reader.host = process.host
-        reader.call = None
-
-    def _on_admission(self, contact: Contact, reader: ReaderState, admission: Admission) -> None:
+    def _on_admission(
+        self, contact: Contact, reader: ReaderState, _: ActorFuture, admission: Admission
+    ) -> None:
         if admission is Admission.PENDING:
             self._call_open(reader, contact)
         else:
-            self._on_opened(reader, admission)
+            reader.note_opened()
 
-    def _on_opened(self, reader: ReaderState, _: object) -> None:
-        reader.call = None
-        reader.note_opened()
-
-    def _on_polled(
+    def _record_poll(
         self, reader: ReaderState, polled: PollResult | None, payloads: tuple[Any, ...] = ()
     ) -> None:
-        reader.call = None
         reader.empty = polled is None or polled.iteration is None
         if not reader.empty:
             reader.empty_since = None
@@ -541,7 +493,7 @@ class IngestCoordinator:
             raise StreamError(f"Stream '{self.stream}': {DISAGREEMENT}.")
         if polled is None:
             return
-        self._log_warnings(reader, polled.warnings)
+        self._calls.repeat_warnings(reader, polled.warnings)
         self._ledger.reader_counted(self.stream, polled.boxes_seen)
         info = polled.iteration
         if info is None:
@@ -598,43 +550,35 @@ class IngestCoordinator:
             self._dispatch_reads()
             self._update_status()
 
-    def _on_gathered(self, reader: ReaderState, results: Sequence[PollResult] | None) -> None:
+    def _on_gathered(
+        self, reader: ReaderState, call: ActorFuture, results: Sequence[PollResult] | None
+    ) -> None:
         """Handle, in order, the iterations that a reader processed under one lease."""
-        assert reader.call is not None
         if not results:
-            self._on_polled(reader, None)
+            self._record_poll(reader, None)
             return
-        for polled, payloads in zip(results, reader.call.payloads, strict=False):
-            self._on_polled(reader, polled, payloads)
+        for polled, payloads in zip(results, call.payloads, strict=False):
+            self._record_poll(reader, polled, payloads)
             if polled.iteration is not None and polled.transformed is None:
                 return  # it holds this iteration, which any further results repeat
 
-    def _on_copied(self, reader: ReaderState, result: ReadResult) -> None:
-        reader.call = None
+    def _on_polled(self, reader: ReaderState, _: ActorFuture, polled: PollResult | None) -> None:
+        self._record_poll(reader, polled)
+
+    def _on_copied(self, reader: ReaderState, _: ActorFuture, result: ReadResult) -> None:
         self.status.note_progress()
-        readers.log_survey(self._journal, result)
         self.in_flight.record_copied(reader.name, result)
 
-    def _on_transformed(self, reader: ReaderState, result: TransformResult) -> None:
-        assert reader.call is not None
-        payloads = reader.call.payloads
-        reader.call = None
+    def _on_transformed(
+        self, reader: ReaderState, call: ActorFuture, result: TransformResult
+    ) -> None:
         self.status.note_progress()
-        self.in_flight.record_transformed(reader.name, result, self._unpack(result, payloads))
+        self.in_flight.record_transformed(reader.name, result, self._unpack(result, call.payloads))
         if result.polled:
-            self._on_polled(reader, result.next_poll)
+            self._record_poll(reader, result.next_poll)
 
     def _unpack(self, result: TransformResult, payloads: Sequence[Any]) -> Pack:
-        """Journal the events of a result, and return its packs of samples."""
-        readers.log_survey(self._journal, result)
         return packing.unpack(self._executor, result, payloads, known=self._known_pieces)
-
-    def _log_warnings(self, reader: ReaderState, warnings: Sequence[str]) -> None:
-        """Repeat each warning of an actor once, because its own log does not reach the screen."""
-        for warning in warnings:
-            if warning not in self._warned and reader.node.pid != os.getpid():
-                self._warned.add(warning)
-                log.warning("%s", warning)
 
     # ------------------------------------------------------------ membership
 
@@ -651,17 +595,14 @@ class IngestCoordinator:
         self.readers[name].leaving = True
 
     def _spawn(self, name: str) -> ReaderState:
-        node, call = self._start(name)
-        reader = ReaderState(name=name, node=node)
-        self.readers[name] = reader
-        self._expect(reader, self._on_started, call)
-        return reader
+        self.readers[name] = self._calls.started(*self._start(name))
+        return self.readers[name]
 
     def _retire(self, reader: ReaderState) -> None:
         """Disconnect and stop a dismissed actor that has finished its boxes."""
         del self.readers[reader.name]
         self._journal.write("transform/leave", node=reader.name)
-        readers.retire_reader(reader, self._executor, self._dispatcher, within_s=self._timeout_s)
+        self._calls.retire(reader)
 
     def _kill(self, reader: ReaderState, error: BillowError | None = None) -> None:
         del self.readers[reader.name]
@@ -722,7 +663,6 @@ class IngestCoordinator:
 
     def _on_failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
         """Handle a failed call: either the actor died or it could not read the stream."""
-        reader.call = None
         if call.method == "open":
             self._on_open_failed(reader, call, error)
         elif call.method in ("poll", "poll_and_transform") and isinstance(error, DataError):
@@ -757,8 +697,6 @@ class IngestCoordinator:
         self._replace_or_raise(reader, error)
 
     def _skip_unreadable(self, reader: ReaderState, error: DataError) -> None:
-        if not isinstance(error, IterationSkipped):
-            reader.unreadable += 1
         reader.unreadable_total += 1
         order = self.in_flight.order
         is_new = reader.unreadable_total > order.unreadable_count  # to all readers
@@ -766,7 +704,7 @@ class IngestCoordinator:
             self._last_skipped = str(error)
             log.warning("Skipping an output: %s", error)
         order.unreadable(reader.unreadable_total)
-        readers.skip_bad_step(reader.name, reader.unreadable, error, self._journal)
+        self._calls.skip_unreadable(reader, error)
 
     def _replace_or_raise(self, reader: ReaderState, error: BillowError) -> None:
         """Replace an actor, unless any other would fail too: by the config, or from the start."""

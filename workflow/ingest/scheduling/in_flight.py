@@ -363,9 +363,14 @@ class InFlight:
 
     # ------------------------------------------------------------ results
 
+    def _record_read(self, result: ReadResult) -> None:
+        self.read_s += result.read_s
+        for event, fields in result.events:
+            self._journal.write(event, **fields)
+
     def record_copied(self, reader: str, result: ReadResult) -> None:
         """Record that a reader has copied its boxes of an iteration from the stream."""
-        self.read_s += result.read_s
+        self._record_read(result)
         moved = ByteCounts(read=result.read_bytes)
         iteration = self._pending.get(result.iteration)
         if iteration is not None and reader in iteration.waiting:
@@ -383,7 +388,7 @@ class InFlight:
             result: What became of them.
             pack: Their samples, as returned by `packing.unpack`.
         """
-        self.read_s += result.read_s
+        self._record_read(result)
         self.compute_s += result.compute_s
         iteration = self._pending.get(result.iteration)
         if iteration is None or reader not in iteration.waiting:

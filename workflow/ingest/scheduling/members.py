@@ -99,7 +99,7 @@ class MemberIngest(IngestCoordinator):
         self.in_flight.turn()
         for reader in self.readers.values():
             if self.contact is not None and reader.may_open():
-                self._call(reader, self._on_opened, "open", self.stream, self.contact)
+                self._call_open(reader, self.contact)
         if not all(reader.opened or reader.joined_late for reader in self.readers.values()):
             return
         self._catch_up()
@@ -150,8 +150,7 @@ class MemberIngest(IngestCoordinator):
         if not counts_against_member:
             self._driver.restarts.note(reader.name, error)
         if not self.status.over():
-            replacement = self._spawn(reader.name)
-            replacement.joined_late = True
+            self._spawn(reader.name).joined_late = True
 
     # ------------------------------------------------------------ feeds
 
@@ -261,12 +260,8 @@ class MemberIngest(IngestCoordinator):
         call = self._executor.call(
             reader.node, "exchange", request, self._wait_s, payloads=payloads, wait_s=poll_s
         )
-        reader.call = self._dispatcher.expect(
-            call,
-            partial(self._on_exchanged, reader, call, request),
-            partial(self._on_exchange_failed, reader),
-            within_s=self._exchange_timeout_s(request, len(feeds)),
-        )
+        within_s = self._exchange_timeout_s(request, len(feeds))
+        self._calls.expect(reader, partial(self._on_exchanged, request), call, within_s=within_s)
 
     def _exchange_timeout_s(self, request: MemberRequest, feeds: int) -> float:
         """Return the timeout of a call that carries out a request and polls this many feeds."""
@@ -279,10 +274,9 @@ class MemberIngest(IngestCoordinator):
         return self._output_timeout_s + self._timeout_s * (1 + transforms)
 
     def _on_exchanged(
-        self, reader: ReaderState, call: ActorFuture, request: MemberRequest, result: MemberResult
+        self, request: MemberRequest, reader: ReaderState, call: ActorFuture, result: MemberResult
     ) -> None:
-        reader.call = None
-        self._log_warnings(reader, result.warnings)
+        self._calls.repeat_warnings(reader, result.warnings)
         self.in_flight.idle_s += result.polled_s
         payloads = iter(call.payloads)
         for output, transformed in zip(request.transforms, result.transformed, strict=True):
@@ -295,8 +289,7 @@ class MemberIngest(IngestCoordinator):
             if number in self._feeds:
                 self._feeds[number].apply(update, call.made_at)
 
-    def _on_exchange_failed(self, reader: ReaderState, error: BillowError) -> None:
-        reader.call = None
-        if not isinstance(error, NodeLost):
+    def _on_failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
+        if call.method == "exchange" and not isinstance(error, NodeLost):
             raise error
-        self.lose(reader, error)
+        super()._on_failed(reader, call, error)

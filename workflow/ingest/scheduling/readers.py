@@ -13,17 +13,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from workflow.data.types import StreamState
-from workflow.errors import DataError
-from workflow.ingest.messages import IterationInfo, ReadResult, Share
-from workflow.runtime.dispatcher import Dispatcher
-from workflow.runtime.executor import ActorFuture, ActorHandle, Executor
-from workflow.state.journal import Journal
+from workflow.ingest.messages import IterationInfo, Share
+from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.streams.sst.contact import Contact
 
 RETRY_S = 0.1  # interval between attempts after a refused connection
-STUCK_S = 2.0  # an actor whose call on a lost stream takes longer is replaced
 POLL_WAIT_S = 0.25  # how long an actor polls for a new iteration per call
-MAX_UNREADABLE = 4  # consecutive unreadable steps to skip; more end the run
 HANDSHAKE_S = 3.0  # time for a simulation to admit its initial readers
 SYNC_S = 0.5  # time for all readers to see the first iteration once one has
 
@@ -65,7 +60,7 @@ class Connection(Enum):
 
 @dataclass
 class ReaderState:
-    """The driver's view of a transform actor. Only its methods change `connection`.
+    """The driver's view of an actor that reads a stream. Only its methods change `connection`.
 
     Times are values of `time.monotonic`.
     """
@@ -282,57 +277,3 @@ def all_idle(readers: Iterable[ReaderState], *, live: bool) -> bool:
     if not connected or not all(reader.opened or reader.joined_late for reader in active):
         return live
     return all(reader.empty for reader in connected)
-
-
-def deadline_of(call: ActorFuture, *, timeout_s: float, open_timeout_s: float) -> float:
-    """Return for how many seconds a reader may leave a call unanswered."""
-    return timeout_s + open_timeout_s if call.method in ("start", "open") else timeout_s
-
-
-def kill_unconnected(node: ActorHandle, call: ActorFuture | None, executor: Executor) -> None:
-    """Kill a reader that has not reported a connection, given its pending call."""
-    if call is not None and call.method == "open":
-        executor.call(node, "close")  # inline, it would stay in the stream and block the writer
-    executor.kill(node)
-
-
-# ---------------------------------------------------------------- disconnecting and journalling
-
-
-def disconnect_all(
-    readers: Iterable[ReaderState], executor: Executor, dispatcher: Dispatcher
-) -> dict[str, ActorFuture]:
-    """Disconnect all readers, discarding pending results. Return the close calls by name."""
-    calls = {}
-    for reader in readers:
-        dispatcher.forget(reader.call)
-        if not reader.opened:
-            kill_unconnected(reader.node, reader.call, executor)
-        elif not reader.disconnected:
-            calls[reader.name] = executor.call(reader.node, "close")
-            reader.note_disconnected()
-    return calls
-
-
-def retire_reader(
-    reader: ReaderState, executor: Executor, dispatcher: Dispatcher, *, within_s: float
-) -> None:
-    """Ask a reader to close the stream, then kill its actor, after `within_s` at the latest."""
-
-    def kill(_: object) -> None:
-        executor.kill(reader.node)
-
-    dispatcher.expect(executor.call(reader.node, "close"), kill, kill, within_s=within_s)
-
-
-def skip_bad_step(node: str, times: int, error: DataError, journal: Journal) -> None:
-    """Journal an unreadable step, and raise `error` after more than MAX_UNREADABLE in a row."""
-    journal.write("stream/unreadable", node=node, why=str(error))
-    if times > MAX_UNREADABLE:
-        raise error
-
-
-def log_survey(journal: Journal, result: ReadResult) -> None:
-    """Write the plasma preview events of an actor's result to the journal."""
-    for event, fields in result.events:
-        journal.write(event, **fields)

@@ -23,9 +23,7 @@ from typing import Any
 from workflow.data.types import Box, StreamState
 from workflow.errors import (
     BillowError,
-    ConsequentLoss,
     DataError,
-    IterationSkipped,
     NodeLost,
     StaleContact,
     StreamBroken,
@@ -33,17 +31,10 @@ from workflow.errors import (
 from workflow.ingest.messages import Admission, IterationInfo, PollResult, ReadResult
 from workflow.ingest.scheduling.in_flight import InFlight
 from workflow.ingest.scheduling.iteration import InFlightIteration, SecondaryFrames
-from workflow.ingest.scheduling.readers import (
-    POLL_WAIT_S,
-    RETRY_S,
-    STUCK_S,
-    ReaderState,
-    deadline_of,
-    kill_unconnected,
-    skip_bad_step,
-)
+from workflow.ingest.scheduling.reader_calls import ReaderCalls
+from workflow.ingest.scheduling.readers import POLL_WAIT_S, RETRY_S, ReaderState
 from workflow.runtime.dispatcher import DriverContext
-from workflow.runtime.executor import ActorFuture, ActorHandle, ProcessInfo
+from workflow.runtime.executor import ActorFuture, ActorHandle
 from workflow.state.file_times import SECOND_NS, written_by_s
 from workflow.state.ledger import ByteCounts
 from workflow.streams.files.queue import SCAN_S, last_written_ns
@@ -82,11 +73,8 @@ class SecondaryStream:
     open_timeout_s: float = 0.0  # how long a main stream of files waits for it to appear
     lost_timeout_s: float = 0.0  # and for its next iteration
     reordered: Sequence[int] = ()  # see `SourceSchema.reordered`
-    node: ActorHandle | None = None
-    call: ActorFuture | None = None  # the pending call
-    stale: Contact | None = None  # see `StaleContact`
+    reader: ReaderState | None = None  # once the run has begun
     bookmark: Bookmark | None = None  # of the checkpoint from which the run was resumed
-    disconnected: bool = False  # at the end of the run
     iterations: int = 0  # in the whole run
     matched: int = 0  # iterations joined with the main stream
     lacking: int = 0  # iterations of the main stream that it does not have
@@ -99,25 +87,26 @@ class SecondaryStream:
     def reset(self) -> None:
         """Reset the state for a new stream."""
         self.open_failure = ""  # why it could not be opened
-        self.retry_at = 0.0  # time of the next connection attempt
         self.empty_poll_at = 0.0  # time of the last poll that found nothing
         self.newest = -1  # number of the last iteration that it reported
         self.highest = -1  # of the iteration numbers that it reported
         self.given_up: deque[int] = deque(maxlen=1000)  # iterations taken to be absent
         self.positions: deque[tuple[int, int]] = deque(maxlen=1000)  # of the latest, by iteration
         self.state: StreamState | None = None  # ENDED or PRODUCER_LOST, once reported
-        self.unreadable = 0  # consecutive unreadable steps
         self.matched_now = 0  # in this restart generation
         self.input.is_over = False
         self.reset_reader()
 
     def reset_reader(self) -> None:
         """Forget what its reader had."""
-        self.opened = False
         self.paired: deque[InFlightIteration] = deque()  # whose boxes it has yet to read
         self.input.outputs.clear()
         self.input.unread = set(self.reordered) or None
         self.input.read_at = time.monotonic()
+
+    @property
+    def opened(self) -> bool:
+        return self.reader is not None and self.reader.opened
 
     def wanted(self, after: float = math.inf) -> int | None:
         """Return the number of the first output of a `Writer` that lies beyond an iteration."""
@@ -163,9 +152,6 @@ class SecondaryStream:
         )
 
 
-Handler = Callable[[SecondaryStream, ActorFuture, Any], None]  # receives the call's first result
-
-
 class StreamJoin:
     """Drives the secondary stream readers and tracks which iterations are fully matched.
 
@@ -188,14 +174,13 @@ class StreamJoin:
         open_deadline_s: float,
         main_is_live: bool = True,
     ) -> None:
-        self._executor = driver.executor
-        self._dispatcher = driver.dispatcher
         self._journal = driver.journal
         self._driver = driver
         self._in_flight = in_flight
         self.streams = tuple(streams)
-        self._timeout_s = timeout_s
-        self._open_deadline_s = open_deadline_s
+        self._calls = ReaderCalls(
+            driver, self._on_failed, timeout_s=timeout_s, open_deadline_s=open_deadline_s
+        )
         window = max((stream.window for stream in streams), default=0)
         self._main = JoinInput[int](window=window, live=main_is_live)
         last_s = max((stream.idle_timeout_s for stream in streams), default=0.0)
@@ -212,17 +197,13 @@ class StreamJoin:
         self._main.outputs.clear()
         for stream in self.streams:
             stream.reset()
-            if stream.node is None:
-                self._spawn(stream)
+            if stream.reader is None:
+                stream.reader = self._calls.started(*stream.start())
                 continue
             stream.endpoint.again()
-            if stream.call is None or stream.node.pid is None:  # idle, or being started
-                continue
-            if self._dispatcher.silent_s(stream.call) > STUCK_S:
-                self._lose(stream, ConsequentLoss(f"it hung in '{stream.call.method}'"))
-            else:
-                self._dispatcher.forget(stream.call)
-                stream.call = None
+            stream.reader.reset()
+            if hung := self._calls.leave_stream(stream.reader):
+                self._lose(stream, stream.reader, hung)
 
     def may_poll(self, reader: ReaderState) -> bool:
         """Return whether a reader may advance: there is buffer space, or it has boxes ahead."""
@@ -382,32 +363,32 @@ class StreamJoin:
             self._main.empty_at = time.monotonic() - (0.0 if self._main.live else FILE_DELAY_S)
         self._match()
         for stream in self.streams:
-            if stream.call is None:
-                self._give_work(stream)
+            if stream.reader is not None and stream.reader.call is None:
+                self._give_work(stream, stream.reader)
 
-    def _give_work(self, stream: SecondaryStream) -> None:
+    def _give_work(self, stream: SecondaryStream, reader: ReaderState) -> None:
         while stream.paired and not stream.paired[0].waiting:
             stream.paired.popleft()
         writer_at = stream.input.asked_at
         is_finished = stream.state is not None or (self._main.is_over and not len(self._in_flight))
         if not stream.opened:
-            self._open(stream)
+            self._open(stream, reader)
         elif stream.paired:
-            self._read_boxes(stream, stream.paired[0])
+            self._read_boxes(reader, stream.paired[0])
         elif writer_at is not None and not is_finished:
             keep = {waiting.number for waiting in stream.input.outputs}
             writer_at = max(writer_at, self._in_flight.newest)
             wait_s = SHORT_POLL_S if self._main.outputs else POLL_WAIT_S
-            self._call(stream, self._on_polled, "poll", keep, writer_at, wait_s=wait_s)
+            self._calls.make(reader, self._on_polled, "poll", keep, writer_at, wait_s=wait_s)
 
-    def _open(self, stream: SecondaryStream) -> None:
+    def _open(self, stream: SecondaryStream, reader: ReaderState) -> None:
         """Open a secondary stream once it is reachable."""
         writer_is_gone = self._main.is_over and self._main.live
-        if time.monotonic() < stream.retry_at or (writer_is_gone and stream.endpoint.live):
+        if not reader.may_open() or (writer_is_gone and stream.endpoint.live):
             return
-        stream.retry_at = time.monotonic() + RETRY_S
+        reader.retry_at = time.monotonic() + RETRY_S
         contact, why = stream.endpoint.look()
-        is_stale = contact is not None and contact == stream.stale
+        is_stale = contact is not None and contact == reader.stale
         if not is_stale:
             stream.open_failure = why
         if contact is None or is_stale:
@@ -415,15 +396,15 @@ class StreamJoin:
         elif self._may_be_written_anew(stream):
             stream.open_failure = "it is older than the live stream"
         else:
-            self._call_open(stream, replace(contact, wanted=stream.wanted()))
+            self._call_open(stream, reader, replace(contact, wanted=stream.wanted()))
 
-    def _call_open(self, stream: SecondaryStream, contact: Contact) -> None:
-        self._call(stream, partial(self._on_opened, contact), "open", stream.name, contact)
+    def _call_open(self, stream: SecondaryStream, reader: ReaderState, contact: Contact) -> None:
+        self._calls.make(reader, partial(self._on_opened, contact), "open", stream.name, contact)
 
-    def _read_boxes(self, stream: SecondaryStream, iteration: InFlightIteration) -> None:
-        assigned = {reader: iteration.waiting[reader] for reader in sorted(iteration.waiting)}
-        self._call(
-            stream,
+    def _read_boxes(self, reader: ReaderState, iteration: InFlightIteration) -> None:
+        assigned = dict(sorted(iteration.waiting.items()))
+        self._calls.make(
+            reader,
             partial(self._on_read, iteration, assigned),
             "read_boxes",
             iteration.number,
@@ -432,61 +413,31 @@ class StreamJoin:
             payloads=len(assigned),
         )
 
-    def _spawn(self, stream: SecondaryStream) -> None:
-        stream.node, call = stream.start()
-        self._expect(stream, self._on_started, call)
-
-    def _call(
-        self,
-        stream: SecondaryStream,
-        handler: Handler,
-        method: str,
-        *arguments: Any,
-        payloads: int = 0,
-        wait_s: float = 0.0,
-    ) -> None:
-        assert stream.node is not None
-        call = self._executor.call(
-            stream.node, method, *arguments, payloads=payloads, wait_s=wait_s
-        )
-        self._expect(stream, handler, call)
-
-    def _expect(self, stream: SecondaryStream, handler: Handler, call: ActorFuture) -> None:
-        def returned(result: Any) -> None:
-            stream.call = None
-            handler(stream, call, result)
-
-        failed = partial(self._on_failed, stream, call)
-        within_s = deadline_of(
-            call, timeout_s=self._timeout_s, open_timeout_s=self._open_deadline_s
-        )
-        stream.call = self._dispatcher.expect(call, returned, failed, within_s)
-
     # ------------------------------------------------------------ results
 
-    def _on_started(self, stream: SecondaryStream, call: ActorFuture, process: ProcessInfo) -> None:
-        self._driver.started(call.node, process)
-
     def _on_opened(
-        self, contact: Contact, stream: SecondaryStream, call: ActorFuture, admission: Admission
+        self, contact: Contact, reader: ReaderState, _: ActorFuture, admission: Admission
     ) -> None:
+        stream = self._stream_of(reader)
         if admission is Admission.PENDING:
-            self._call_open(stream, contact)
+            self._call_open(stream, reader, contact)
             return
-        stream.opened = True
+        reader.note_opened()
         stream.input.read_at = time.monotonic()
         stream.open_failure = ""
         self._journal_state(stream, StreamState.RUNNING)
 
-    def _on_polled(
-        self, stream: SecondaryStream, call: ActorFuture, polled: PollResult | None
-    ) -> None:
+    def _stream_of(self, reader: ReaderState) -> SecondaryStream:
+        return next(stream for stream in self.streams if stream.reader is reader)
+
+    def _on_polled(self, reader: ReaderState, call: ActorFuture, polled: PollResult | None) -> None:
+        stream = self._stream_of(reader)
         if polled is None:
             stream.empty_poll_at = call.made_at
             return
-        for warning in polled.warnings:  # an actor's own log does not reach the screen
-            self._warn_once(warning, key=warning)
+        self._calls.repeat_warnings(reader, polled.warnings)
         if polled.iteration is not None:
+            reader.unreadable = 0
             self._advance(stream, polled.iteration)
         elif polled.state is not StreamState.RUNNING:
             stream.empty_poll_at = call.made_at
@@ -512,7 +463,6 @@ class StreamJoin:
         is_waiting = any(waiting.number == info.number for waiting in self._main.outputs)
         if not (is_waiting or self._in_flight.is_new(info.number)):
             stream.input.take(info.number)  # the main stream has passed it
-        stream.unreadable = 0
         stream.iterations += 1
         offered = ByteCounts(offered=info.size_bytes)
         self._in_flight.outcomes.count_bytes(offered, info.number, stream.name)
@@ -527,10 +477,11 @@ class StreamJoin:
         self,
         iteration: InFlightIteration,
         assigned: Mapping[str, Sequence[Box]],
-        stream: SecondaryStream,
+        reader: ReaderState,
         call: ActorFuture,
         result: ReadResult,
     ) -> None:
+        stream = self._stream_of(reader)
         stream.paired.popleft()
         read = ByteCounts(read=result.read_bytes)
         self._in_flight.outcomes.count_bytes(read, iteration.number, stream.name)
@@ -541,28 +492,26 @@ class StreamJoin:
         stream.matched_now += 1
         self._warn_if_old(stream)
         iteration.secondary[stream.name] = {
-            reader: SecondaryFrames(frozenset(box.index for box in boxes), reference)
-            for (reader, boxes), reference in zip(assigned.items(), call.payloads, strict=True)
+            name: SecondaryFrames(frozenset(box.index for box in boxes), reference)
+            for (name, boxes), reference in zip(assigned.items(), call.payloads, strict=True)
         }
         if len(iteration.secondary) == len(self.streams):
             self._in_flight.note_complete(iteration)
 
     # ------------------------------------------------------------ faults
 
-    def _on_failed(self, stream: SecondaryStream, call: ActorFuture, error: BillowError) -> None:
-        stream.call = None
+    def _on_failed(self, reader: ReaderState, call: ActorFuture, error: BillowError) -> None:
+        stream = self._stream_of(reader)
         if call.method == "open" and isinstance(error, StreamBroken):
             stream.open_failure = str(error)
             stream.empty_poll_at = call.made_at
             if isinstance(error, StaleContact):
-                stream.stale = stream.endpoint.found
+                reader.stale = stream.endpoint.found
         elif call.method == "poll" and isinstance(error, DataError):
-            if not isinstance(error, IterationSkipped):
-                stream.unreadable += 1
             log.warning("Skipping an output of secondary stream '%s': %s", stream.name, error)
-            skip_bad_step(call.node.name, stream.unreadable, error, self._journal)
+            self._calls.skip_unreadable(reader, error)
         elif isinstance(error, NodeLost):
-            self._lose(stream, error)
+            self._lose(stream, reader, error)
         else:
             raise error
 
@@ -573,18 +522,16 @@ class StreamJoin:
                 key = f"wait {stream.name} {stream.opened} {stream.newest < 0}"
                 self._warn_once(f"Waiting, because {stream.describe()}.", key=key)
 
-    def _lose(self, stream: SecondaryStream, error: BillowError) -> None:
+    def _lose(self, stream: SecondaryStream, reader: ReaderState, error: BillowError) -> None:
         """Replace a failed reader, and drop the iterations that depended on its buffer."""
-        assert stream.node is not None
-        self._dispatcher.forget(stream.call)
+        self._driver.dispatcher.forget(reader.call)
         for iteration in stream.paired:
             if iteration.waiting:
                 why = f"'{stream.name}': its reader died: {error}"
                 self._in_flight.drop_unmatched(iteration, why)
-        self._driver.lost(stream.node, error, counts=stream.opened)
-        stream.call = None
+        self._driver.lost(reader.node, error, counts=reader.opened)
         stream.reset_reader()
-        self._spawn(stream)
+        stream.reader = self._calls.started(*stream.start())
 
     # ------------------------------------------------------------ reporting
 
@@ -637,9 +584,7 @@ class StreamJoin:
 
     def awaits_admission(self) -> bool:
         """Return whether the reader of a secondary stream has reached its writer, and waits."""
-        return any(
-            stream.call is not None and stream.call.method == "open" for stream in self.streams
-        )
+        return any(stream.reader and stream.reader.is_calling("open") for stream in self.streams)
 
     def missing(self) -> str:
         """Describe the secondary streams that are not open or have sent nothing, or return ""."""
@@ -670,18 +615,3 @@ class StreamJoin:
             elif stream.state is None and stream.lacking and not stream.iterations:
                 problems.append(stream.describe())
         return "; ".join(problems)
-
-    def leave(self) -> dict[str, ActorFuture]:
-        """Disconnect all secondary readers, and return the close calls by actor name."""
-        calls = {}
-        for stream in self.streams:
-            if stream.node is None or stream.disconnected:
-                continue
-            self._dispatcher.forget(stream.call)
-            if stream.opened:
-                calls[stream.node.name] = self._executor.call(stream.node, "close")
-                stream.disconnected = True
-            else:
-                kill_unconnected(stream.node, stream.call, self._executor)
-                stream.node = None
-        return calls

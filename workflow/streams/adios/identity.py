@@ -61,7 +61,7 @@ class ReaderId:
             contact = Path(folder, "number.sst").read_text()
             self.address = writer_address(contact)
             confine_listeners(earlier, self.address)
-        value = id_in_contact(contact)
+        value = integer_attributes(contact).get(NUMBER)
         if value is None:  # ADIOS2 ignores a failed write
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), folder)
         self.value = value
@@ -86,18 +86,13 @@ def unique_reader_id(
     """
     for _ in range(TRIES):
         own = ReaderId(parameters)
-        if own.value != id_in_contact(writer) and claim(stream, own.value):
+        if own.value != integer_attributes(writer).get(NUMBER) and claim(stream, own.value):
             return own
         own.let_go()
         time.sleep(1.0 - time.time() % 1.0)
     own = ReaderId(parameters)
     log.warning("%s: another reader also has the SST ID %d", stream, own.value)
     return own
-
-
-def id_in_contact(contact: str, attribute: int = NUMBER) -> int | None:
-    """Return the ID, or another integer attribute, in the text of a contact file, or None."""
-    return integer_attributes(contact).get(attribute)
 
 
 def claim(stream: str, number: int) -> bool:

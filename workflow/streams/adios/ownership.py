@@ -14,10 +14,9 @@ import psutil
 from filelock import BaseFileLock, FileLock, SoftFileLease, SoftFileLock, Timeout
 
 from workflow.errors import StreamError
-from workflow.streams.adios.identity import id_in_contact
 from workflow.streams.sst.contact import contact_name, contact_problem, writer_note_path
 from workflow.streams.sst.presence import WriterState
-from workflow.streams.sst.routes import PORT
+from workflow.streams.sst.routes import PORT, integer_attributes
 
 TAKEOVER_S = 0.2  # time to replace the marker file of a dead writer
 
@@ -91,6 +90,6 @@ def _listening_port(contact: Path) -> int | None:
         sockets = psutil.net_connections("tcp4")
     except OSError, UnicodeError:
         return None
-    port = None if contact_problem(text) else id_in_contact(text, PORT)
+    port = None if contact_problem(text) else integer_attributes(text).get(PORT)
     ports = {one.laddr[1] for one in sockets if one.laddr and one.status == psutil.CONN_LISTEN}
     return port if port in ports else None

@@ -15,7 +15,7 @@ import numpy as np
 
 from workflow.data.types import DIMENSIONLESS, Array
 from workflow.streams.openpmd.schema import AXES, BASE, MESHES, SNAPSHOT, encoding_attributes
-from workflow.streams.openpmd.step import DOOR, Span, StreamStep, StreamWarnings
+from workflow.streams.openpmd.step import DOOR, ListedStep, Span, StreamStep, StreamWarnings
 
 
 def is_plain(step: StreamStep) -> bool:
@@ -25,7 +25,7 @@ def is_plain(step: StreamStep) -> bool:
     return not any(name.startswith(("__openPMD", "/basePath")) for name in step.attributes())
 
 
-class PlainStep:
+class PlainStep(ListedStep):
     """A `StreamStep` that adds openPMD names and attributes to a plain one."""
 
     def __init__(self, step: StreamStep, *, iteration: int, notices: StreamWarnings) -> None:
@@ -73,12 +73,6 @@ class PlainStep:
     def variables(self) -> Collection[str]:
         return self._names.keys()
 
-    def attributes(self) -> Collection[str]:
-        return self._attributes.keys()
-
-    def attribute(self, name: str) -> Any:
-        return self._attributes.get(name)
-
     def shape(self, variable: str) -> tuple[int, ...]:
         return self._step.shape(self._names[variable])
 
@@ -91,9 +85,6 @@ class PlainStep:
         if self._one_box or not shape:
             return whole
         return list(dict.fromkeys(self._step.spans(self._names[variable]))) or whole
-
-    def writers(self, variable: str) -> list[int]:
-        return []
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         return self._step.fetch([(self._names.get(name, name), span) for name, span in wanted])

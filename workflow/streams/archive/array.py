@@ -4,20 +4,14 @@
 (offset, length) per chunk, followed by the chunks. Appending writes only the new chunks and then
 their index entries, whereas zarr rewrites the whole shard. A chunk is a run of elements in C order
 with a CRC-32C, so corruption raises an error. The last chunk is zero-padded.
-
-`StoredRows` gives random access to uncompressed rows in a single shard, without intermediate
-copies. Frequently read rows stay in the page cache, which the system can reclaim.
 """
 
 from __future__ import annotations
 
-import errno
 import functools
 import json
 import math
 import os
-import shutil
-import weakref
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -304,66 +298,3 @@ def _write_all(descriptor: int, content: bytes, at: int) -> None:
     while view:
         written = os.pwrite(descriptor, view, at)
         view, at = view[written:], at + written
-
-
-class StoredRows:
-    """`count` zero-initialised float32 rows on disk. Replaces the folder's contents."""
-
-    def __init__(self, folder: Path, *, count: int, row: Sequence[int]) -> None:
-        self._file = shard_file(folder, 0, len(row) + 1)
-        shutil.rmtree(folder, ignore_errors=True)
-        sharding = ShardingCodec(
-            chunk_shape=(1, *row),
-            codecs=[BytesCodec()],
-            index_codecs=[BytesCodec()],
-            index_location="start",
-        )
-        try:
-            zarr.create_array(
-                store=folder,
-                shape=(count, *row),
-                chunks=(count, *row),
-                dtype="<f4",
-                fill_value=0,
-                compressors=None,
-                filters=None,
-                serializer=sharding,
-            )
-            self._file.parent.mkdir(parents=True, exist_ok=True)
-            self._row = 4 * int(np.prod(row))  # bytes
-            self._start = 2 * ENTRY.itemsize * count
-            starts = self._start + self._row * np.arange(count)
-            index = np.stack([starts, np.full(count, self._row)], axis=1).astype(ENTRY)
-            self._file.write_bytes(index.tobytes())
-            os.truncate(self._file, self._start + self._row * count)  # sparse file
-            self._descriptor = os.open(self._file, os.O_RDWR)
-        except OSError as e:
-            raise self._failed(e) from e
-        weakref.finalize(self, os.close, self._descriptor)
-
-    def __setitem__(self, place: int, values: Array) -> None:
-        row = np.ascontiguousarray(values, dtype="<f4")
-        try:
-            written = os.pwrite(self._descriptor, row.reshape(-1).data, self._at(place))
-        except OSError as e:
-            raise self._failed(e) from e
-        if written < self._row:
-            raise self._failed(OSError(errno.ENOSPC, os.strerror(errno.ENOSPC)))
-
-    def read(self, place: int, out: Array) -> None:
-        """Read one row into a contiguous float32 array of the row's shape."""
-        try:
-            found = os.preadv(self._descriptor, [out.reshape(-1).data], self._at(place))
-        except OSError as e:
-            raise self._failed(e) from e
-        if found < self._row:
-            raise DataError(f"{self._file}: cannot read row {place}: the file is truncated.")
-
-    def _at(self, place: int) -> int:
-        return self._start + place * self._row
-
-    def _failed(self, error: OSError) -> DataError:
-        return DataError(
-            f"replay.memory_mb: cannot store samples in {self._file}: {error}. Free some disk "
-            "space, or increase replay.memory_mb."
-        )

@@ -15,7 +15,7 @@ from workflow.streams.layouts.points import EdgeCache, Points
 from workflow.streams.layouts.store import LastingStore, Store
 from workflow.streams.openpmd.labels import DATE, LABEL, check_parameters, encode_label
 from workflow.streams.openpmd.schema import BASE, MESHES, PARTICLES, SNAPSHOT, encoding_attributes
-from workflow.streams.openpmd.step import Span
+from workflow.streams.openpmd.step import ListedStep, Span
 
 ROOT = {
     **{name: v for name, v in encoding_attributes("variable_based").items() if name[0] == "/"},
@@ -28,7 +28,7 @@ ROOT = {
 FIELDS, POINTS = BASE + MESHES, BASE + PARTICLES
 
 
-class DeclaredStep:
+class DeclaredStep(ListedStep):
     """The `StreamStep` of an output. Its data is read on request.
 
     Args:
@@ -91,12 +91,6 @@ class DeclaredStep:
     def variables(self) -> Collection[str]:
         return self._shapes.keys()
 
-    def attributes(self) -> Collection[str]:
-        return self._attributes.keys()
-
-    def attribute(self, name: str) -> Any:
-        return self._attributes.get(name)
-
     def shape(self, variable: str) -> tuple[int, ...]:
         return self._shapes[variable]
 
@@ -110,9 +104,6 @@ class DeclaredStep:
         if variable in self._tables:
             return [((0,), self._shapes[variable])]
         return self._fields.spans(variable.removeprefix(FIELDS))
-
-    def writers(self, variable: str) -> list[int]:
-        return []
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         cells = [(name.removeprefix(FIELDS), s) for name, s in wanted if name not in self._tables]

@@ -104,7 +104,7 @@ def find_boxes(meshes: Meshes, hosts: Sequence[str]) -> BoxLayout:
     all_counted = bool(parts) and set(contents.species()) <= parts.keys()
     grids = tuple(lattice.domain() for _, lattice in meshes.on_grid())
     counts = tuple((kind, tuple(n for _, n in own)) for kind, own in parts.items())
-    domain = _cached_domain(tuple(spans), axes, grids)
+    domain = _find_domain(tuple(spans), axes, grids)
     boxes = _boxes(tuple(spans), domain, tuple(named), counts, all_counted)
     return BoxLayout(boxes=boxes, axes=axes, parts=parts, patched=frozenset(patched))
 
@@ -164,7 +164,8 @@ def _names(*species: str) -> frozenset[str]:
     return frozenset(species)
 
 
-def find_domain(
+@lru_cache(maxsize=2)
+def _find_domain(
     spans: Sequence[Span], axes: tuple[str, ...] | None, grids: Sequence[Domain]
 ) -> Domain | None:
     """Return the first grid that contains the boxes, or else their bounding box."""
@@ -178,9 +179,6 @@ def find_domain(
         if (low >= grid.first).all() and (high <= np.add(grid.first, grid.shape)).all():
             return grid
     return around
-
-
-_cached_domain = lru_cache(maxsize=2)(find_domain)
 
 
 @lru_cache(maxsize=8)  # decompositions rarely change

@@ -437,7 +437,12 @@ class Iteration:
 
 
 def open_layout(
-    layout: Layout, stream: str, warnings: StreamWarnings, *, hosts: Sequence[str | None] = ()
+    layout: Layout,
+    stream: str,
+    warnings: StreamWarnings,
+    *,
+    hosts: Sequence[str | None] = (),
+    on_release: Callable[[], None] = lambda: None,
 ) -> Iteration:
     """Return a layout as an iteration of a stream, from which frames can be read."""
     return Iteration(
@@ -446,7 +451,7 @@ def open_layout(
         number=layout.iteration,
         base=BASE,
         hosts=[host or "" for host in hosts],
-        on_release=lambda: None,
+        on_release=on_release,
         notices=warnings,
         fresh=True,
     )

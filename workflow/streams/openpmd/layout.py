@@ -32,7 +32,7 @@ from workflow.streams.openpmd.schema import (
     patch_columns,
     static_attributes,
 )
-from workflow.streams.openpmd.step import Span
+from workflow.streams.openpmd.step import ListedStep, Span
 
 Blocks = tuple[tuple[tuple[int, ...], Array], ...]
 
@@ -259,21 +259,16 @@ def _patches(
         )
 
 
-class LayoutStep:
+class LayoutStep(ListedStep):
     """A `StreamStep` that reads from a layout in memory."""
 
     def __init__(self, layout: Layout) -> None:
         self._layout = layout
+        self._attributes = layout.attributes
         self.offered_bytes = layout.offered_bytes
 
     def variables(self) -> Collection[str]:
         return self._layout.variables.keys()
-
-    def attributes(self) -> Collection[str]:
-        return self._layout.attributes.keys()
-
-    def attribute(self, name: str) -> Attribute:
-        return self._layout.attributes.get(name)
 
     def shape(self, variable: str) -> tuple[int, ...]:
         return self._layout.variables[variable].shape
@@ -283,9 +278,6 @@ class LayoutStep:
 
     def spans(self, variable: str) -> list[Span]:
         return [(start, block.shape) for start, block in self._layout.variables[variable].blocks]
-
-    def writers(self, variable: str) -> list[int]:
-        return []
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         return [_select(self._layout.variables[name], *span) for name, span in wanted]

@@ -10,7 +10,7 @@ import json
 import logging
 import re
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import starmap
 from typing import Any, Protocol
 
@@ -67,6 +67,21 @@ class StreamStep(Protocol):
             StreamBroken: The producer died during the transfer.
         """
         ...
+
+
+class ListedStep:
+    """Part of a `StreamStep` whose attributes are in memory, and whose ranks are unknown."""
+
+    _attributes: Mapping[str, Any]
+
+    def attributes(self) -> Collection[str]:
+        return self._attributes.keys()
+
+    def attribute(self, name: str) -> Any:
+        return self._attributes.get(name)
+
+    def writers(self, variable: str) -> list[int]:
+        return []
 
 
 class StreamWarnings:

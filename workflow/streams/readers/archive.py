@@ -7,7 +7,6 @@ import math
 import time
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -17,6 +16,7 @@ from workflow.streams.archive.array import StoredArray
 from workflow.streams.archive.log import LOG, NOTE, LogEntry, LogReader
 from workflow.streams.openpmd.schema import RANK_TABLE, parse_rank_table
 from workflow.streams.openpmd.step import (
+    ListedStep,
     Span,
     copy_blocks,
     fill_unwritten,
@@ -29,21 +29,16 @@ from workflow.streams.sst.presence import WriterState, WriterStatusFile
 PAUSE_S = 0.02  # polling interval while waiting for an archive
 
 
-class ArchiveStep:
+class ArchiveStep(ListedStep):
     """The `StreamStep` of one archived iteration."""
 
     def __init__(self, root: Path, entry: LogEntry, arrays: dict[str, StoredArray]) -> None:
         self._root, self._entry, self._arrays = root, entry, arrays
+        self._attributes = entry.attributes
         self.bytes_read = 0
 
     def variables(self) -> Collection[str]:
         return self._entry.arrays.keys() | self._entry.tables.keys()
-
-    def attributes(self) -> Collection[str]:
-        return self._entry.attributes.keys()
-
-    def attribute(self, name: str) -> Any:
-        return self._entry.attributes.get(name)
 
     def shape(self, variable: str) -> tuple[int, ...]:
         table = self._entry.tables.get(variable)
@@ -59,9 +54,6 @@ class ArchiveStep:
             shape = self._entry.tables[variable].shape
             return [((0,) * len(shape), shape)]
         return list(self._entry.spans[part.spans])
-
-    def writers(self, variable: str) -> list[int]:
-        return []
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         arrays = []

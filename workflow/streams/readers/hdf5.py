@@ -12,35 +12,29 @@ import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 from workflow.data.types import Array
 from workflow.errors import DataError, IterationSkipped
 from workflow.streams.files.queue import FileQueue, is_closed, is_locked
 from workflow.streams.hdf5.client import FileClient
 from workflow.streams.hdf5.contents import ApiContents, Skipped
-from workflow.streams.openpmd.step import Span
+from workflow.streams.openpmd.step import ListedStep, Span
 from workflow.streams.readers.step_reader import NextStep, StepReader
 
 log = logging.getLogger(__name__)
 
 
-class ApiStep:
+class ApiStep(ListedStep):
     """The `StreamStep` of the iteration that is open in the helper process."""
 
     def __init__(self, client: FileClient, contents: ApiContents) -> None:
         self._client = client
         self._contents = contents
+        self._attributes = contents.attributes
         self.bytes_read = 0
 
     def variables(self) -> Collection[str]:
         return self._contents.variables.keys()
-
-    def attributes(self) -> Collection[str]:
-        return self._contents.attributes.keys()
-
-    def attribute(self, name: str) -> Any:
-        return self._contents.attributes.get(name)
 
     def shape(self, variable: str) -> tuple[int, ...]:
         return self._contents.variables[variable]
@@ -50,9 +44,6 @@ class ApiStep:
 
     def spans(self, variable: str) -> list[Span]:
         return self._client.spans(variable)
-
-    def writers(self, variable: str) -> list[int]:
-        return []
 
     def fetch(self, wanted: Sequence[tuple[str, Span]]) -> list[Array]:
         if missing := [name for name, _ in wanted if name not in self._contents.variables]:

@@ -13,7 +13,8 @@ from workflow.streams.files.engines import (
 )
 from workflow.streams.files.foreign import refuse_foreign
 from workflow.streams.files.series import PATTERN, resolve_source
-from workflow.streams.sst.contact import Contact, resolve_stream
+from workflow.streams.sst.contact import Contact, contact_name, resolve_stream
+from workflow.streams.sst.presence import ReaderStatusFile
 from workflow.system.commands import billow_command
 
 if TYPE_CHECKING:
@@ -84,18 +85,21 @@ def open_reader(
             refuse_foreign(path, waiting=follow)
     if kind == "SST" and apart:
         from workflow.streams.readers.proxy import ProxyReader
+        from workflow.streams.readers.proxy_service import ReaderSetup
 
-        return ProxyReader(
-            path,
+        setup = ReaderSetup(
+            path=path,
             contact=contact,
             name=name,
-            parameters=parameters or {},
-            silence_s=silence_s,
+            parameters=dict(parameters or {}),
             deadline_s=deadline_s,
             layout=layout,
             validate_every=validate_every,
-            admission=admission,
+            status_file=ReaderStatusFile.of(
+                contact_name(path), name, contact.wanted if contact else None
+            ),
         )
+        return ProxyReader(setup, silence_s=silence_s, admission=admission)
     assert deadline_s is not None, "deadline_s=None requires engine sst and apart=True"
     if layout is not None and _is_array_file(Path(path), kind):
         from workflow.streams.layouts.formats import needs_vtk

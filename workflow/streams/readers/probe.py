@@ -70,14 +70,7 @@ class RecordingScan:
 
     def advance(self) -> int | None:
         """Scan the next usable iteration and return its number, or None after the last one."""
-        while True:
-            try:
-                iteration = self._reader.poll()
-            except IterationSkipped as e:
-                self._skipped.append(str(e))
-                continue
-            if iteration is None:
-                return None
+        for iteration in readable_iterations(self._reader, self._skipped, IterationSkipped):
             try:
                 series = read_series(iteration, *self._reader.software())
             except DataError as e:
@@ -93,6 +86,7 @@ class RecordingScan:
                 listed += [listed[0]._replace(stamp=stamp) for stamp in stamps[:MAX_LISTED]]
             self._outputs += listed[: MAX_LISTED - len(self._outputs)]
             return iteration.iteration
+        return None
 
     def _add(self, iteration: Iteration, series: Series) -> None:
         records = set(iteration.offers())
@@ -130,12 +124,14 @@ class RecordingScan:
         self._reader.close()
 
 
-def readable_iterations(reader: StreamReader, errors: list[str]) -> Iterator[Iteration]:
+def readable_iterations(
+    reader: StreamReader, errors: list[str], skipped: type[DataError] = DataError
+) -> Iterator[Iteration]:
     """Yield the iterations of a file, and append to `errors` why others cannot be read."""
     while True:
         try:
             iteration = reader.poll()
-        except DataError as e:
+        except skipped as e:
             errors.append(str(e))
             continue
         if iteration is None:

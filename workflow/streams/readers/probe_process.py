@@ -7,10 +7,12 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 import tempfile
 import time
 from contextlib import closing, suppress
 from dataclasses import dataclass
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -82,7 +84,7 @@ class ScanService(Service):
     """The `RecordingScan` in the helper process."""
 
     def __init__(self) -> None:
-        self._log = _LogCollector()
+        self._log = BufferingHandler(sys.maxsize)
         logging.basicConfig(handlers=[self._log], level=logging.WARNING)
 
     def open(
@@ -100,7 +102,9 @@ class ScanService(Service):
             outcome = self.explain(e)
         if outcome is not None:
             self._scan.close()
-        return ScanProgress(outcome, self._log.take())
+        messages = [(record.levelno, record.getMessage()) for record in self._log.buffer]
+        self._log.flush()
+        return ScanProgress(outcome, messages)
 
     def _scan_for_a_while(self) -> RecordingInfo | None:
         until = time.monotonic() + CALL_S
@@ -116,17 +120,3 @@ class ScanService(Service):
         if isinstance(error, BillowError):
             return error
         return DataError(f"{self._path}: cannot be read: {type(error).__name__}: {error}")
-
-
-class _LogCollector(logging.Handler):
-    def __init__(self) -> None:
-        super().__init__()
-        self._messages: list[tuple[int, str]] = []
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self._messages.append((record.levelno, record.getMessage()))
-
-    def take(self) -> list[tuple[int, str]]:
-        messages = self._messages
-        self._messages = []
-        return messages

@@ -12,8 +12,8 @@ import logging
 import math
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from dataclasses import dataclass
+from typing import Any, Literal
 
 from workflow.data.arrays.ranges import Draw
 from workflow.data.types import Box, Dropped, Frame, StreamState
@@ -38,18 +38,13 @@ from workflow.streams.readers.proxy_service import (
 from workflow.streams.readers.unpacking import Unpacker
 from workflow.streams.sst.contact import (
     GRACE_S,
-    Contact,
-    contact_name,
     explain_hang,
     writer_note_path,
 )
 from workflow.streams.sst.generations import Generation
-from workflow.streams.sst.presence import ReaderStatusFile, WriterState
+from workflow.streams.sst.presence import WriterState
 from workflow.streams.status import OVER
 from workflow.system.process.helper import HelperLost, HelperProcess
-
-if TYPE_CHECKING:
-    from workflow.streams.layouts.spec import SourceLayout
 
 log = logging.getLogger(__name__)
 
@@ -75,68 +70,46 @@ class ProxyReader:
 
     written_s = math.nan  # only archives know when an iteration was recorded
 
-    def __init__(
-        self,
-        path: Path | str,
-        *,
-        contact: Contact | None,
-        name: str,
-        parameters: Mapping[str, str],
-        silence_s: float,
-        deadline_s: float | None,
-        layout: SourceLayout | None = None,
-        validate_every: int = 2,
-        admission: AdmissionWait = "timed",
-    ) -> None:
-        self.name = name
+    def __init__(self, setup: ReaderSetup, *, silence_s: float, admission: AdmissionWait) -> None:
+        self.name = setup.name
         self._silence_s = silence_s
         self._state = StreamState.RUNNING
         self._closed = False
         self._broken = ""  # why no more data can be read, once the producer has died
         self._held: ProxyArrival | None = None
-        wanted = contact.wanted if contact else None
-        self._bursts = Unpacker(name, wanted)
+        self._bursts = Unpacker(setup.name, setup.status_file.wanted)
         self._stats: Mapping[str, float] = {}
-        self._status_file = ReaderStatusFile.of(contact_name(path), name, wanted)
-        setup = ReaderSetup(
-            path=path,
-            contact=contact,
-            name=name,
-            parameters=dict(parameters),
-            deadline_s=deadline_s or 0.0,
-            layout=layout,
-            validate_every=validate_every,
-            status_file=self._status_file,
-        )
+        self._setup = setup
         self._generation = Generation()
-        self._patience_s = math.inf if deadline_s is None else deadline_s + GRACE_S
-        self._start_helper(setup)
+        self._start_helper()
         self._admission = admission
         while admission != "polled" and not self.is_admitted(CHECK_S):
             pass
 
-    def _start_helper(self, setup: ReaderSetup) -> None:
+    def _start_helper(self) -> None:
         environment = self._generation.environment()
         try:
             self._helper = HelperProcess(ReaderService, detached=True, environment=environment)
         except HelperLost as e:
             raise NodeLost(f"{self.name}: the stream's reader process has exited") from e
         self.receiver_pid = self._helper.pid
-        self._overdue_at = time.monotonic() + self._patience_s
-        self._joining: ReaderSetup | None = setup
-        self._helper.submit(ReaderService.open, setup)
+        deadline_s = self._setup.deadline_s
+        self._overdue_at = (
+            math.inf if deadline_s is None else time.monotonic() + deadline_s + GRACE_S
+        )
+        self._is_joining = True
+        self._helper.submit(ReaderService.open, self._setup)
 
     def is_admitted(self, within_s: float) -> bool:
         """Wait for the writer to admit this reader. Raises the errors of opening the stream."""
-        setup = self._joining
-        if setup is None:
+        if not self._is_joining:
             return True
         try:
             if not self._helper.wait(within_s):
-                self._check_long_wait(setup)
+                self._check_long_wait()
                 return False
-            self._joining = None
-            self._writer = writer_note_path(setup.path, setup.contact)
+            self._is_joining = False
+            self._writer = writer_note_path(self._setup.path, self._setup.contact)
             self._is_writer_gone = self._writer.watch()
             self._receive()
         except OtherGeneration:
@@ -144,7 +117,7 @@ class ProxyReader:
             if not self._generation.switch():
                 self.close()
                 raise
-            self._start_helper(setup)
+            self._start_helper()
             return False
         except BaseException:
             self.close()
@@ -152,12 +125,12 @@ class ProxyReader:
         self._request_next()
         return True
 
-    def _check_long_wait(self, setup: ReaderSetup) -> None:
+    def _check_long_wait(self) -> None:
         if time.monotonic() < self._overdue_at:
             return
         self._overdue_at = math.inf
-        why = explain_hang(setup.deadline_s)
-        text = f"stream '{self.name}' ({setup.path}): {why}"
+        why = explain_hang(self._setup.deadline_s or 0.0)
+        text = f"stream '{self.name}' ({self._setup.path}): {why}"
         if self._admission == "timed":
             raise StreamTimeout(text)
         log.warning("Still waiting for %s", text)
@@ -196,7 +169,7 @@ class ProxyReader:
             return None
         UNFORWARDED.extend(header.warnings)
         self._state = StreamState.RUNNING
-        self._held = ProxyArrival(self, header)
+        self._held = ProxyArrival(**vars(header), reader=self)
         return self._held
 
     def call[*Arguments, T](
@@ -275,31 +248,15 @@ class ProxyReader:
         """Leave the stream."""
         self._closed = True
         self._bursts.close()
-        self._status_file.remove()
+        self._setup.status_file.remove()
         self._helper.close()
 
 
-class ProxyArrival:
-    """An `Arrival` whose data are held by the helper process."""
+@dataclass(kw_only=True)
+class ProxyArrival(IterationHeader):
+    """An `Arrival` whose data are held by the helper process of `reader`, until its release."""
 
-    def __init__(self, reader: ProxyReader, header: IterationHeader) -> None:
-        self.iteration = header.iteration
-        self.time_s = header.time_s
-        self.dt_s = header.dt_s
-        self.boxes = header.boxes
-        self.member = header.member
-        self.is_burst = header.is_burst
-        self._records = header.records
-        self._size = header.size_bytes
-        self._reader: ProxyReader | None = reader  # None once released
-
-    def offers(self) -> tuple[str, ...]:
-        """Return the names of the records in this iteration."""
-        return self._records
-
-    def size(self) -> int:
-        """Return the total size of all non-constant components in bytes."""
-        return self._size
+    reader: ProxyReader | None
 
     def read(
         self, boxes: Sequence[Box], records: Sequence[str], draw: Draw | None = None
@@ -323,12 +280,11 @@ class ProxyArrival:
 
     def release(self) -> None:
         """Release the iteration. Idempotent."""
-        reader = self._reader
-        self._reader = None
+        reader, self.reader = self.reader, None
         if reader is not None:
             reader.released()
 
     def _holder(self) -> ProxyReader:
-        if self._reader is None:
+        if self.reader is None:
             raise StreamError(f"iteration {self.iteration} is released; read before release().")
-        return self._reader
+        return self.reader

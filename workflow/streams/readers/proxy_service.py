@@ -36,13 +36,13 @@ class ReaderSetup:
     contact: Contact | None
     name: str
     parameters: Mapping[str, str]
-    deadline_s: float
+    deadline_s: float | None
     layout: SourceLayout | None
     validate_every: int
     status_file: ReaderStatusFile
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class IterationHeader:
     """The metadata of the held iteration, and the stream's new warnings."""
 
@@ -55,6 +55,12 @@ class IterationHeader:
     member: Member | None
     is_burst: bool
     warnings: Sequence[str]
+
+    def offers(self) -> tuple[str, ...]:
+        return self.records
+
+    def size(self) -> int:
+        return self.size_bytes
 
 
 @dataclass(frozen=True)
@@ -94,7 +100,7 @@ class ReaderService(Service):
             contact=setup.contact,
             name=setup.name,
             parameters=setup.parameters,
-            deadline_s=setup.deadline_s,
+            deadline_s=setup.deadline_s or 0.0,
             layout=setup.layout,
             validate_every=setup.validate_every,
             status_file=setup.status_file,

@@ -20,7 +20,6 @@ import math
 import os
 import stat
 import time
-import weakref
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -35,10 +34,9 @@ from workflow.system.backoff import Backoff
 from workflow.system.files import replacing
 from workflow.system.network import established_ports
 from workflow.system.processes import (
+    is_alive,
     machine_id,
-    parse_start_time,
     start_time,
-    stat_path,
     state_code,
 )
 
@@ -263,18 +261,24 @@ class ReaderStatusFile:
         return [(c.raddr.port, c.laddr.port) for c in found if c.raddr and c.raddr.port == port]
 
     def remove(self) -> None:
-        try:
-            self.file.unlink(missing_ok=True)
-        except OSError:
-            return
+        with contextlib.suppress(OSError):
+            self.file.unlink()
 
 
 class _ListedReader(NamedTuple):
     phase: ReaderPhase
-    watch: ProcessWatch | ConnectionWatch
+    process: tuple[int, str] | None  # its id and start time, if it is on this machine
     ports: set[tuple[int, int]]  # the writer's and its own
     wanted: int | None
     is_recorder: bool
+
+    def lives(self) -> bool:
+        """Return whether its process is alive or, on another host, is not known to have left."""
+        if self.process is not None:
+            return is_alive(*self.process)
+        # The kernel's listing can skip an entry while other sockets close, so confirm an absence.
+        listings = (established_ports() for _ in range(2))
+        return not self.ports or any(one is None or self.ports & one for one in listings)
 
 
 @dataclass
@@ -294,7 +298,7 @@ class ReaderRegistry:
 
     def opened(self, expected: int) -> None:
         """Check whether all `expected` initial readers have status files."""
-        self.known = expected > 0 and sum(r.watch.lives() for r in self._scan()) >= expected
+        self.known = expected > 0 and sum(r.lives() for r in self._scan()) >= expected
 
     def inside(self) -> bool:
         """Return whether a reader is connected, or assumed to be."""
@@ -313,7 +317,7 @@ class ReaderRegistry:
     def requests(self) -> dict[frozenset[tuple[int, int]], int | None]:
         """Return the `wanted` of each connected reader, by the ports of its connections."""
         inside = (reader for reader in self._scan() if reader.phase is ReaderPhase.INSIDE)
-        return {frozenset(reader.ports): reader.wanted for reader in inside if reader.watch.lives()}
+        return {frozenset(reader.ports): reader.wanted for reader in inside if reader.lives()}
 
     def count_unlisted_connections(self, contact: str) -> int:
         """Return how many connections to a contact on this host belong to no admitted reader."""
@@ -340,7 +344,7 @@ class ReaderRegistry:
         listed = (reader for reader in self._scan() if reader.phase is phase)
         if phase is ReaderPhase.INSIDE:
             listed = (reader for reader in listed if not reader.is_recorder)
-        return any(reader.watch.lives() for reader in listed)
+        return any(reader.lives() for reader in listed)
 
     def _scan(self) -> list[_ListedReader]:
         folder = self.stream + FOLDER
@@ -361,46 +365,8 @@ def _read_status_files(folder: Path) -> Iterator[_ListedReader]:
             facts = json.loads(file.read_text())
             phase, pid, born, host = (facts[k] for k in ("seat", "pid", "born", "host"))
             ports = {(ours, theirs) for ours, theirs in facts.get("ports", ())}
-            watch = ProcessWatch(pid, born) if host == machine_id() else ConnectionWatch(ports)
+            local = (pid, born) if host == machine_id() else None
             is_recorder = file.name.startswith(f"{RECORDER}.")
-            yield _ListedReader(ReaderPhase(phase), watch, ports, facts.get("wanted"), is_recorder)
+            yield _ListedReader(ReaderPhase(phase), local, ports, facts.get("wanted"), is_recorder)
         except OSError, ValueError, KeyError, TypeError:
             continue  # it is being removed
-
-
-@dataclass(frozen=True)
-class ConnectionWatch:
-    """Checks whether a reader on another host is connected. Without ports it is assumed to be."""
-
-    ports: set[tuple[int, int]]  # local, remote
-
-    def lives(self) -> bool:
-        # The kernel's listing can skip an entry while other sockets close, so confirm an absence.
-        return not self.ports or self._listed() or self._listed()
-
-    def _listed(self) -> bool:
-        established = established_ports()
-        return established is None or not self.ports.isdisjoint(established)
-
-
-class ProcessWatch:
-    """Checks whether a local process is alive, with one system call where possible."""
-
-    def __init__(self, pid: int, born: str) -> None:
-        self._pid, self._born = pid, born
-        self._stat: int | None = None  # an open descriptor is immune to PID reuse
-        with contextlib.suppress(OSError):  # it may be gone
-            self._stat = os.open(stat_path(pid), os.O_RDONLY)
-            weakref.finalize(self, os.close, self._stat)
-
-    def lives(self) -> bool:
-        """Return whether the process is alive and not exiting (its sockets close first)."""
-        if self._stat is None:
-            return start_time(self._pid) == self._born
-        try:
-            return (
-                parse_start_time(os.pread(self._stat, 2048, 0).decode(errors="replace"))
-                == self._born
-            )
-        except OSError:
-            return False

@@ -259,10 +259,6 @@ class AdiosWriter(WriterContext):
         self._begin_step()
         self._end_step({DOOR: NOTHING})
 
-    def skip(self, iterations: int) -> None:
-        """Count iterations that were discarded unwritten, so that readers know of the gap."""
-        self._puts += iterations
-
     def stop_waiting(self) -> None:
         """Stop waiting for readers. Iterations written without one are counted as lost."""
         self._waits_for_reader = False

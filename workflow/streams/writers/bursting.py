@@ -72,6 +72,7 @@ class BurstWriter(GatedWriter):
         self._put_new(_Step(self._outputs, self._form, followers))
 
     def skip(self, iterations: int) -> None:
+        """Count outputs that were discarded unwritten, so that readers know of the gap."""
         self._outputs += iterations
 
     def _put_new(self, step: _Step) -> None:

@@ -88,11 +88,6 @@ class QueuedWriter(WriterContext):
         self._thread = threading.Thread(target=self._feed, name="stream backlog", daemon=True)
         self._thread.start()
 
-    @property
-    def writer_pid(self) -> int:
-        """The id of the writer process."""
-        return self._writer.pid
-
     # ------------------------------------------------------------ the simulation's side
 
     def put(self, frames: Sequence[Frame]) -> None:
