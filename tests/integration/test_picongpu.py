@@ -33,13 +33,14 @@ from workflow.driver.launch import load_plan
 from workflow.errors import ConfigError
 from workflow.ingest import chain as chains
 from workflow.ingest.ensemble import joined_feed
-from workflow.ingest.ensemble.feeds import Output, open_layout
+from workflow.ingest.ensemble.feeds import Output
 from workflow.ingest.ensemble.joined_feed import finished_feed
 from workflow.ingest.local.detectors import Detectors
 from workflow.ingest.local.offline import Selection, find_generations, read_iterations
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.scheduling.in_flight import PARTIAL
 from workflow.streams import open_reader
+from workflow.streams.openpmd.iteration import open_layout
 from workflow.streams.openpmd.schema import Layout
 from workflow.streams.openpmd.step import StreamWarnings
 

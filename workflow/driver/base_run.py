@@ -163,7 +163,7 @@ class BaseRun(ABC):
 
     def _execute(self) -> dict[str, Any]:
         if self._saved is not None:
-            self.journal.write(RESUME, **resume.resume_event_fields(self._saved))
+            self.journal.write(RESUME, **resume.resume_event_fields(self._saved, self.folder))
             self.journal.size()  # flushes, so that the console omits the undone events
         self.journal.write(
             "run/start",

@@ -226,6 +226,7 @@ class RunStats:
         self.ensemble = EnsembleProgress()
         self.warnings = WarningList()
         self.forgetting = ForgettingMatrix()
+        self._member_of: dict[str, float] = {}  # by validation window
         self.learners: set[str] = set()
         self.suspects: dict[str, str] = {}
         self.digests = DigestTracker()
@@ -254,9 +255,10 @@ class RunStats:
         if name == RESUME and self.last_t is not None:
             self.paused_s += max(0.0, event["t"] - self.last_t)
         self.last_t = event["t"]
+        is_rejoin = name == "learner/join" and _actor_name(event) in self.learners  # new weights
         if name in _TAKE:
             _TAKE[name](self, event)
-        if not _notable(name):
+        if is_rejoin or not _notable(name):
             return None
         note = _note(event, self.first_t)
         self.notes.append(note)
@@ -342,6 +344,11 @@ class RunStats:
         names = ", ".join(sorted(self.learners)) or "none"
         return f"{len(self.learners)} {when} ({names}), {self.restarts} restarts in the run"
 
+    def window_name(self, window: str) -> str:
+        """Return what to call a validation window."""
+        member = self._member_of.get(window)
+        return sanitise(window, 60) if member is None else f"member {member:.0f}"
+
     def forgetting_words(self) -> str:
         """Describe backward transfer, and the oldest window's loss when it ended and now."""
         transfer = self.forgetting.backward_transfer()
@@ -351,7 +358,7 @@ class RunStats:
         then, now = self.forgetting.learnt(first), self.forgetting.rows[-1].losses[first]
         return (
             f"backward transfer {transfer:+.3g} over {len(others)} window(s); the first, "
-            f"{sanitise(first, 40)}: {then:.4g} -> {now:.4g}"
+            f"{self.window_name(first)}: {then:.4g} -> {now:.4g}"
         )
 
     # ------------------------------------------------------------ events
@@ -546,6 +553,7 @@ class RunStats:
 
     def _forgetting_loss(self, event: Event) -> None:
         terms, step = event.get("terms"), step_of(event)
+        self._member_of = numbers(event.get("members"))
         if isinstance(terms, dict) and step is not None:
             losses = {name: number(loss) for name, loss in terms.items()}
             self.forgetting.add(step, {n: loss for n, loss in losses.items() if loss is not None})

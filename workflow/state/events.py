@@ -118,7 +118,8 @@ EVENTS = {
     "run/finishing": "The work that remains after the last step.",
     "run/heartbeat": "The driver is alive. `why` says what it waits for, if anything.",
     "run/repeat": "So many lost steps are taken again. Their earlier events are superseded.",
-    "run/resume": "The run continues a checkpoint. The events `since` its offset are superseded.",
+    "run/resume": "The run continues a checkpoint. The events `since` its offset are superseded, "
+    "and `why` says how it had ended.",
     "run/simulation_wait": "How long the run has held up its simulation.",
     "run/start": "The expected `iterations` (or null), `max_steps` and `steps_after_end`.",
     "sample/insert": "The samples of an output have entered replay.",

@@ -370,7 +370,9 @@ def _supersedes(rollback: Event, event: Event | None, at: int) -> bool:
 
 
 def _is_of(event: Event | None, resume: Event) -> bool:
-    """Return whether an event is of a step that the checkpoint's weights include."""
+    """Return whether an event reports the checkpoint, or a step that its weights include."""
+    if event is not None and event["event"] == "checkpoint/written":
+        return bool(event.get("value") == resume.get("value"))
     if event is None or event["event"] not in STEP_EVENTS:
         return False
     step, until = number(event.get("step")), number(resume.get("step"))

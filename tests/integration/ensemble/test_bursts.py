@@ -17,10 +17,10 @@ from workflow.data.tiles import tiled
 from workflow.ingest.actors import member_actor
 from workflow.ingest.ensemble import feeds
 from workflow.ingest.ensemble.design import MemberSpec
-from workflow.ingest.ensemble.feeds import open_layout
 from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.messages import MemberRequest
 from workflow.streams.openpmd.bursts import MOST_OUTPUTS
+from workflow.streams.openpmd.iteration import open_layout
 from workflow.streams.openpmd.layout_opener import LayoutOpener
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.system.global_state import GlobalState

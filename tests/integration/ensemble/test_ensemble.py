@@ -15,10 +15,10 @@ from tests.support.sources import ensemble_kit
 from workflow.driver.launch import load_plan
 from workflow.errors import NodeLost
 from workflow.ingest.ensemble.design import Design
-from workflow.ingest.ensemble.feeds import open_layout
 from workflow.ingest.ensemble.history import journal_path, read_history
 from workflow.ingest.ensemble.multiplexer import Multiplexer
 from workflow.state.journal import read_journal
+from workflow.streams.openpmd.iteration import open_layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.system.processes import is_alive, python_environment
 

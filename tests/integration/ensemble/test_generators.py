@@ -21,11 +21,11 @@ from workflow.driver.launch import load_plan
 from workflow.driver.run import Run
 from workflow.errors import NodeLost
 from workflow.ingest.actors.member_actor import MemberActor
-from workflow.ingest.ensemble.feeds import open_layout
 from workflow.ingest.ensemble.history import journal_path
 from workflow.state.journal import read_journal
 from workflow.streams.generator import build_producer
 from workflow.streams.openpmd.bursts import MOST_OUTPUTS
+from workflow.streams.openpmd.iteration import open_layout
 from workflow.streams.openpmd.layout import build_layout
 from workflow.streams.openpmd.step import StreamWarnings
 from workflow.system.garbage import collection_paused

@@ -2,6 +2,8 @@
 
 import csv
 import io
+import shutil
+import threading
 
 import numpy as np
 import pytest
@@ -10,6 +12,8 @@ import yaml
 import billow
 from tests.support.pages import open_unfolded, page, until, write_run
 from workflow.commands.cli.app import main
+from workflow.monitor.page import server_main
+from workflow.monitor.page.server import listen
 from workflow.monitor.thumbnails import decode_thumbnail
 from workflow.scoring.rollout_verdict import RolloutVerdict
 from workflow.state.journal import Journal, read_journal
@@ -164,13 +168,16 @@ def three_runs(tmp_path):
         yield url
 
 
-def test_the_filter_searches_every_key_and_score(three_runs, tab):
+def test_the_filter_searches_what_is_shown_or_named(three_runs, tab):
     tab.goto(three_runs)
     tab.locator("#why", has_text="3 ended").wait_for()
     for text, names in {
         "members=6": [*LOSSES],
         "source.ensemble.members != 6": [],
-        "HEAT": [*LOSSES],
+        "HEAT": [],
+        "name!=b": ["a", "lr=3"],
+        "count==7": ["a"],
+        "100": ["b", "lr=3"],
         "loss<0.05": ["b", "lr=3"],
         "last_validation_loss>=0.04 count=100": ["lr=3"],
         "diverges": ["a"],
@@ -180,9 +187,55 @@ def test_the_filter_searches_every_key_and_score(three_runs, tab):
         tab.fill("#filter", text)
         assert sorted(tab.locator("#runs a:visible").all_inner_texts()) == names, text
         assert tab.inner_text("#matches") == f"{len(names)} of 3 runs"
-    tab.fill("#filter", "membres=6")
-    assert tab.inner_text("#matches") == '0 of 3 runs; no score or config key is named "membres"'
+    for text, fault in {
+        "membres=6": 'no column or config key is named "membres"',
+        "count<abc": '"abc" is not a number',
+        "state>3": '"state" is not a number',
+        "count=>7": '"=>" is none of = != < <= > >=',
+        "count<": '"count<" lacks a value',
+    }.items():
+        tab.fill("#filter", text)
+        assert tab.inner_text("#matches") == f"0 of 3 runs; {fault}"
     assert tab.said == []
+
+
+def test_the_rows_on_display_are_downloaded_in_their_order(three_runs, tab):
+    tab.goto(three_runs)
+    tab.locator("#why", has_text="3 ended").wait_for()
+    tab.locator("#runs th button", has_text="Best validation loss").click()
+    tab.fill("#filter", "count=100")
+    with tab.expect_download() as saving:
+        tab.click("#download")
+    rows = [*csv.DictReader(io.StringIO(saving.value.path().read_text()))]
+    shown = [(row["run"], row["best validation"], row["learners.count"]) for row in rows]
+    assert shown == [("b", "0.01", "100"), ("lr=3", "0.04", "100")]
+
+
+def test_a_hidden_curve_stays_hidden_on_another_axis(tab, tmp_path):
+    with page(write_run(tmp_path, [1.0, 0.5, 0.2])) as url:
+        tab.goto(url)
+        tab.locator("#learning .u-label", has_text="validation").click()
+        tab.select_option("#axis", "elapsed")
+        tab.locator("#learning .u-label", has_text="elapsed").wait_for()
+        assert tab.locator("#learning .u-off .u-label").all_inner_texts() == ["validation"]
+
+
+def test_the_page_of_a_run_follows_the_next_one_in_its_deleted_folder(tab, tmp_path, monkeypatch):
+    monkeypatch.setattr(server_main, "VIEWER_TIMEOUT_S", 5.0)
+    folder = write_run(tmp_path / "run", [1.0])
+    listening, token, url = listen()
+    serving = threading.Thread(target=server_main.serve, args=(listening, folder, -1, token))
+    serving.start()
+    tab.goto(url)
+    tab.locator("#progress", has_text="10 steps").wait_for()
+    shutil.rmtree(folder)
+    tab.wait_for_timeout(2500)  # the server looks for its folder once a second
+    write_run(folder, [1.0, 0.5])
+    tab.locator("#progress", has_text="20 steps").wait_for()
+    tab.goto("about:blank")
+    shutil.rmtree(folder)
+    serving.join(30)
+    assert not serving.is_alive()
 
 
 def test_the_table_is_as_it_was_left(three_runs, tab):

@@ -6,10 +6,10 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
 from http.client import HTTPConnection
 from urllib.parse import urlencode, urlsplit
 
+import psutil
 import pytest
 
 from tests.support.pages import page
@@ -253,11 +253,9 @@ def test_the_page_of_a_run_outlasts_it_without_holding_it_up(tmp_path, small_yam
     assert run.returncode == 0
     time.sleep(2.5)  # the server looks for its run once a second
     assert news_when(address, read)["state"] == "ended"
-    (tmp_path / "run").rename(tmp_path / "moved")
-    with suppress(OSError):
-        while True:
-            get(address)
-            time.sleep(0.1)
+    for process in psutil.process_iter(["cmdline"]):
+        if str(tmp_path / "run") in (process.info["cmdline"] or ()):
+            process.kill()
 
 
 @pytest.mark.medium

@@ -65,6 +65,7 @@ from workflow.state.checkpoint import (
     retire_checkpoints,
 )
 from workflow.state.frame_files import LostSource
+from workflow.state.journal import HEARTBEAT, run_file
 from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger import BoxOutcome, ByteCounts, restore_ledger
 from workflow.state.liveness import SUMMARY, confirmed_status
@@ -613,7 +614,7 @@ def _count_lost(pieces: Iterable[stored.Piece], *, unsaved: bool = False) -> int
     return sum(piece.source == LostSource(unsaved) for piece in pieces)
 
 
-def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
+def resume_event_fields(saved: LoadedCheckpoint, folder: Path) -> dict[str, Any]:
     """Return the fields that journal readers need to skip events which the run will repeat."""
     position = saved.rest.plain["position"]
     return {
@@ -623,7 +624,19 @@ def resume_event_fields(saved: LoadedCheckpoint) -> dict[str, Any]:
         "stream": position["stream"],
         "after": position["after"],
         "ahead": position.get("ahead"),
+        "why": _last_ending(folder) if folder.samefile(saved.home) else "",
     }
+
+
+def _last_ending(folder: Path) -> str:
+    """Say how the run had ended, because a resume supersedes the events that tell."""
+    if not run_file(folder).exists():
+        return ""
+    for _, event in events_reversed(run_file(folder), [HEARTBEAT, "run/end"]):
+        if event["event"] == HEARTBEAT:
+            return "the run had been lost"
+        return ": ".join(filter(None, [f"the run had {event.get('value')}", event.get("why")]))
+    return ""
 
 
 def account_for_replaced_file(driver: DriverContext, saved: LoadedCheckpoint) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from workflow.monitor.page.charts import JsonObject, spans_decades, to_csv
 from workflow.monitor.page.reader import PageReader, Query, asked_range
 from workflow.monitor.page.run_folders import runs_in
-from workflow.monitor.page.run_table import RunTable
+from workflow.monitor.page.run_table import RunTable, table_csv
 from workflow.state.liveness import WithJob, without_job
 
 OVERLAID = ("learning/", "rollout/error", "callbacks/number ")  # charts that are compared
@@ -92,6 +92,11 @@ class RunComparison:
             "charts": charts,
             "reading": reading,
         }
+
+    def runs_csv(self, query: Query) -> str:
+        """Return the rows of the table that the query selects, in its order."""
+        with self._table_lock:
+            return table_csv(self._table.read(), self._selected(query))
 
     def _add_new_runs(self) -> None:
         if self._sweeps and time.monotonic() >= self._search_at:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from workflow.monitor.page.charts import JsonObject
-from workflow.monitor.run_stats import RunStats, sanitise
+from workflow.monitor.run_stats import RunStats, numbers, sanitise
 from workflow.state.journal import Event
 from workflow.system.plural import counted
 
@@ -49,9 +49,11 @@ class Flow:
         if (take := _TAKE.get(event["event"])) is not None:
             take(self, event, tally)
 
-    def parts(self, tally: RunStats, rule: str, *, over: bool) -> list[JsonObject]:
+    def parts(
+        self, tally: RunStats, rule: str, summary: JsonObject | None = None, *, over: bool
+    ) -> list[JsonObject]:
         """Return the five parts in order. The rates of a run that is `over` are its means."""
-        rates = self._rates(tally, over=over)
+        rates = self._final_rates(summary or {}) or self._rates(tally, over=over)
         self.steps_per_s = rates.get("steps")
         held = sum(map(sum, tally.fill.values()))
         source = tally.ensemble.words() if tally.ensemble.total else tally.stream_state
@@ -85,6 +87,22 @@ class Flow:
         listed = [[name, states[name]] for name in sorted(states)[:MOST_SHOWN]]
         more = len(states) - len(listed)
         return [*listed, [f"{more} more", "lost or suspected"]] if more else listed
+
+    def _final_rates(self, summary: JsonObject) -> dict[str, float]:
+        """Return the rates of a summary, and those that follow from them."""
+        rates, counts = numbers(summary.get("rates")), numbers(summary)
+        steps_per_s, wall_s = rates.get("training_steps_per_s"), counts.get("wall_s")
+        if not (steps_per_s and wall_s and self._steps):
+            return {}
+        outputs = counts.get("iterations", 0.0)
+        boxes = max(1.0, counts.get("frames_seen", 0.0) / max(1.0, outputs))
+        return {
+            "outputs": rates.get("producer_frames_per_s", 0.0) / boxes or outputs / wall_s,
+            "samples": rates.get("samples_per_s", 0.0),
+            "batches": steps_per_s * self._batches / self._steps,
+            "steps": steps_per_s,
+            "updates": steps_per_s * self._updates / self._steps,
+        }
 
     def _rates(self, tally: RunStats, *, over: bool) -> dict[str, float]:
         if over:

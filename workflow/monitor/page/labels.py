@@ -163,9 +163,9 @@ ABOUT = (
         nothing="Fewer than two training steps have finished.",
     ),
     ChartInfo(
-        name="learners/wait", title="Learners waiting", unit="% of the time",
-        meaning="Fraction of time each learner spends waiting for data or other learners, or "
-        "applying updates, over the last ten steps.",
+        name="learners/gradients", title="Computing gradients", unit="% of the time",
+        meaning="Time for which each learner computes gradients, over the last ten steps. In the "
+        "bottleneck, the learners' share also has their averaging, updates and validation.",
         nothing="No training step was taken yet.",
     ),
     ChartInfo(
@@ -232,7 +232,7 @@ MEANINGS = {  # label of `LiveView.rows` -> (panel, tooltip)
 FAULTS = {"lost", "torn", "broken", "inject", "skipped", "late", "refused", "failed"}
 VERDICTS = {"excluded", "doubted"}
 KINDS = {
-    "join": "joined", "restart": "restarts", "resume": "restarts", "written": "checkpoints",
+    "join": "joined", "restart": "restarts", "resume": "resumes", "written": "checkpoints",
 }  # fmt: skip
 
 

@@ -284,7 +284,7 @@ function frame(name, changed) {
   figure.append(caption, parts.meaning, parts.plot, parts.definition);
   figure.dataset.name = name;
   document.querySelector(`#${SECTIONS[name] ?? name.split("/")[0].replace("learning", "scores")} > .charts`).append(figure);
-  const chart = { name, figure, ...parts, changed: -1, asked: "", shape: "", uplot: null, x: "" };
+  const chart = { name, figure, ...parts, changed: -1, asked: "", shape: "", uplot: null, x: "", shown: new Map() };
   const formats = [["PNG", asPicture, "as displayed"]];
   if (!saved) formats.push(["CSV", asTable, "all stored points of what is displayed"]); // the server writes it
   for (const [kind, write, what] of formats) {
@@ -350,8 +350,7 @@ function draw(chart, payload, width) {
     return chart.plot.replaceChildren(paint(payload, width, chart.figure.closest("#rollout, #inversion") ? TOP_TALL : TALL));
   }
   if (!points || chart.constant) {
-    chart.uplot?.destroy();
-    chart.uplot = null;
+    discardPlot(chart);
     chart.plot.replaceChildren(make("p", payload.nothing, "nothing"));
     return;
   }
@@ -360,12 +359,19 @@ function draw(chart, payload, width) {
   if (chart.uplot && chart.shape === shape) {
     chart.uplot.setData(data);
   } else {
-    chart.uplot?.destroy();
+    discardPlot(chart);
     chart.plot.replaceChildren();
     chart.uplot = new uPlot(options(chart, payload, width, log), data, chart.plot);
     chart.shape = shape;
   }
   chart.uplot.setLegend({ idx: chart.uplot.cursor.idx });
+}
+
+// Keep which curves are shown, for the next plot of a chart.
+function discardPlot(chart) {
+  for (const { curve, show } of chart.uplot?.series.slice(1) ?? []) chart.shown.set(curve, show);
+  chart.uplot?.destroy();
+  chart.uplot = null;
 }
 
 // Scripts that read the JSON or a CSV file know the validation loss as "held out".
@@ -445,7 +451,7 @@ function options(chart, payload, width, log) {
     const value = (plot, v) => (payload.counts ? exact : short)(plot.cursor.left >= 0 ? v : chart.latest[place]);
     const line = { curve: curve.name, label: labelOf(curve), stroke, width: lanes ? 8 : 1.5, dash: i < 8 ? undefined : [6, 3], value };
     if ("run" in curve) line.width = curve.minor ? 1.25 : 2.5;
-    if (faint) line.show = false; // until its entry in the legend is clicked
+    line.show = chart.shown.get(curve.name) ?? !faint; // until its entry in the legend is clicked
     if (curve.minor && !faint) line.dash = DASHES[curve.style % DASHES.length];
     if (payload.counts) line.paths = uPlot.paths.stepped({ align: 1 });
     if (curve.line && !payload.bars) Object.assign(line, { stroke: colour("--ink"), width: 2, dash: [3, 4] });
@@ -572,6 +578,7 @@ byId("axis").addEventListener("change", showWholeRun);
 byId("whole").addEventListener("click", showWholeRun);
 document.addEventListener("visibilitychange", () => { if (!document.hidden) turn(); });
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", turn);
+byId("download").addEventListener("click", saveRuns);
 byId("filter").addEventListener("input", () => showRuns(shownRuns));
 setUpChoices();
 setUpSections();

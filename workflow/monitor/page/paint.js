@@ -111,6 +111,16 @@ function save(name, address) {
   link.remove();
 }
 
+// Break a text into lines of at most `width` pixels.
+function wrapped(pen, text, width) {
+  const lines = [];
+  for (const word of text.split(" ").filter(Boolean)) {
+    const fits = lines.length && pen.measureText(`${lines.at(-1)} ${word}`).width <= width;
+    lines.push(fits ? `${lines.pop()} ${word}` : word);
+  }
+  return lines;
+}
+
 // Save a chart as displayed, with its title and legend.
 function asPicture(chart) {
   const image = chart.plot.querySelector("img");
@@ -131,15 +141,18 @@ function asPicture(chart) {
     places.push([x, line]);
     x += wide;
   }
-  const head = 26 * ratio;
+  const notes = wrapped(pen, chart.note.textContent, drawing.width);
+  const head = (26 + 16 * notes.length) * ratio;
   canvas.height = head + drawing.height + (legend.length ? (line + 1) * 18 + 6 : 6) * ratio;
   pen.fillStyle = colour("--panel");
   pen.fillRect(0, 0, canvas.width, canvas.height);
   pen.drawImage(drawing, 8 * ratio, head);
   pen.fillStyle = colour("--ink");
   pen.font = `600 ${13 * ratio}px system-ui, sans-serif`;
-  pen.fillText(`${chart.title.textContent} ${chart.note.textContent}`, 8 * ratio, 17 * ratio, drawing.width);
+  pen.fillText(chart.title.textContent, 8 * ratio, 17 * ratio, drawing.width);
   pen.font = `${12 * ratio}px system-ui, sans-serif`;
+  pen.fillStyle = colour("--soft");
+  notes.forEach((note, i) => pen.fillText(note, 8 * ratio, (34 + 16 * i) * ratio, drawing.width));
   legend.forEach(([label, stroke, dash], i) => {
     const [left, row] = places[i];
     const y = head + drawing.height + (13 + 18 * row) * ratio;

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import io
 import math
+import re
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
+from decimal import Decimal
 from pathlib import Path
 
 from workflow.errors import ConfigError
@@ -23,6 +26,7 @@ from workflow.state.liveness import (
     read_summary,
     without_job,
 )
+from workflow.system.csv_cells import write_table
 
 SCORES = {
     "steps": "steps",
@@ -186,6 +190,24 @@ def table_lines(table: JsonObject) -> Iterator[str]:
         yield "  ".join(map(str.ljust, line, widths)).rstrip()
     yield from table["notes"]
     yield from (f"{row['name']}: {row['problem']}" for row in table["rows"] if row["problem"])
+
+
+def table_csv(table: JsonObject, runs: Sequence[int]) -> str:
+    """Format some rows of the result of `RunTable.read` as CSV, with all digits."""
+    titles = {"name": "run", "state": "state"} | SCORES | OF_ROLLOUTS | {"folder": "folder"}
+    rows = [
+        {title: row[name] for name, title in titles.items()}
+        | dict(zip(table["keys"], map(_typed, row["values"]), strict=True))
+        for row in map(table["rows"].__getitem__, runs)
+    ]
+    text = io.StringIO()
+    write_table(text, [*titles.values(), *table["keys"]], rows)
+    return text.getvalue()
+
+
+def _typed(value: str) -> str | Decimal:
+    """Keep a negative number from being escaped as a formula."""
+    return Decimal(value) if re.fullmatch(r"-\d+(\.\d+)?(e[-+]?\d+)?", value) else value
 
 
 def _cell(value: float | str | None) -> str:

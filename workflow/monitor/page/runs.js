@@ -68,9 +68,9 @@ function setText(node, text) {
 function showRuns(table) {
   shownRuns = table;
   slots ??= table.selected;
-  const { matching, unknown } = filterRuns(table);
+  const { matching, found, faults } = filterRuns(table);
   select(matching);
-  setText(byId("matches"), [`${matching.length} of ${table.rows.length} runs`, ...unknown.map((name) => `no score or config key is named "${name}"`)].join("; "));
+  setText(byId("matches"), [`${matching.length} of ${table.rows.length} runs`, ...faults].join("; "));
   const heads = [...COLUMNS.map(([title]) => title), ...table.keys];
   const place = document.querySelector("#runs table");
   if (place.dataset.heads !== JSON.stringify(heads) || place.tBodies[0].rows.length !== table.rows.length) {
@@ -79,7 +79,7 @@ function showRuns(table) {
     place.tBodies[0].replaceChildren(...table.rows.map((_, run) => emptyRow(run, heads.length)));
     document.querySelector("#columns div").replaceChildren(...table.keys.map(columnChoice));
   }
-  showColumns(place, shownKeys(table.keys, matching.map((run) => table.rows[run])));
+  showColumns(place, shownKeys(table.keys, matching.map((run) => table.rows[run])).map((shown, i) => shown || found.has(table.keys[i])));
   const column = heads.indexOf(order.column);
   [...place.tHead.rows[0].cells].forEach((cell, i) =>
     cell.setAttribute("aria-sort", i !== column ? "none" : order.sign > 0 ? "ascending" : "descending"));
@@ -126,6 +126,16 @@ function emptyRow(run, columns) {
   return node;
 }
 
+function cellText(value) {
+  return value === null || value === undefined || value === "" ? "–" : exact(value);
+}
+
+// Save the rows on display in their order, with all config keys that differ.
+function saveRuns() {
+  const shown = [...document.querySelectorAll("#runs tbody tr:not([hidden])")].map((node) => node.dataset.run);
+  save("runs.csv", `runs.csv?${new URLSearchParams({ runs: shown.join() || "none" })}`);
+}
+
 function fillRow(node, row, values) {
   const [box, link] = node.cells[0].children;
   const slot = slots.indexOf(Number(node.dataset.run));
@@ -136,6 +146,6 @@ function fillRow(node, row, values) {
   link.title = row.folder;
   Object.assign(node.cells[1], { className: row.state, title: row.why });
   values.forEach((value, i) => {
-    if (i) setText(node.cells[i], value === null || value === "" ? "–" : exact(value));
+    if (i) setText(node.cells[i], cellText(value));
   });
 }

@@ -6,6 +6,7 @@
                                                  has the name of a curve on each line
     /chart       ?name=&width=&from=&to=&mean=   the curves of one chart, reduced to `width` pixels
     /runs        ?runs=0,2             the table of several runs; see comparison.py
+    /runs.csv    ?runs=2,0             these rows of that table
     /metrics     for Prometheus; see workflow/monitor/prometheus.py
 
 With `x=elapsed` or `x=samples`, charts of training steps and their ranges use that axis.
@@ -135,6 +136,8 @@ class RequestHandler(BaseHTTPRequestHandler):
                 self._send(encode(self.server.reader.chart(query)), "application/json")
             elif parts.path == "/csv":
                 self._send(self.server.reader.table(query).encode(), "text/csv; charset=utf-8")
+            elif parts.path == "/runs.csv":
+                self._send(self.server.reader.runs_csv(query).encode(), "text/csv; charset=utf-8")
             elif parts.path == "/metrics":
                 self._send(self.server.metrics.render().encode(), CONTENT_TYPE)
             else:

@@ -94,7 +94,8 @@ def serve(listening: socket.socket, folder: Path, run: int, token: str) -> None:
         while os.getppid() == run:
             time.sleep(1.0)
         until = time.monotonic() + AFTER_RUN_S
-        while folder.exists() and (time.monotonic() < until or _has_viewers(server)):
+        # A viewer's page follows the next run in a folder that has been deleted.
+        while _has_viewers(server) or (folder.exists() and time.monotonic() < until):
             time.sleep(1.0)
         server.shutdown()
         server.reader.finish()

@@ -103,7 +103,6 @@ class PageState:
         self._slopes: dict[str, Slope] = {}
         self._busy_s: dict[str, float] = {}  # by learner
         self._received = 0
-        self._member_of: dict[str, str] = {}  # the members of the validation windows
         self._resumes: list[tuple[float, str]] = []
         self._flow = Flow()
         self._standing = Standing()
@@ -171,7 +170,7 @@ class PageState:
                 text = text.replace("LOSES to", "still trails")
             panel, meaning = MEANINGS.get(label, ("run", ""))
             words.setdefault(panel, []).append([label, text, meaning])
-        flow = self._flow.parts(tally, self._reducer_rule(), over=state.over)
+        flow = self._flow.parts(tally, self._reducer_rule(), summary, over=state.over)
         verdict, rate = self._standing.verdict(tally, over=state.over), self._flow.steps_per_s
         quoted = {  # with text from the user's code, such as the message of an exception
             "why": one_line(state.why),
@@ -295,12 +294,14 @@ class PageState:
 
     def _forgetting(self) -> list[list[Any]]:
         """Return each window's name, its loss when it ended, and its current loss."""
-        matrix = self.overview.tally.forgetting
+        tally = self.overview.tally
+        matrix = tally.forgetting
         if not matrix.rows:
             return []
         now = matrix.rows[-1].losses
-        names = {w: sanitise(self._member_of.get(w, w), 60) for w in matrix.windows if w in now}
-        return [[name, matrix.learnt(w), now[w]] for w, name in names.items()]
+        return [
+            [tally.window_name(w), matrix.learnt(w), now[w]] for w in matrix.windows if w in now
+        ]
 
     # ------------------------------------------------------------ events
 
@@ -440,8 +441,7 @@ class PageState:
         total_s = self._busy_s.get(learner, 0.0) + _number_or_zero(busy_s)
         self._busy_s[learner] = total_s
         busy = self._slope(f"busy {learner}", t, total_s)  # a fraction of the time
-        if busy is not None:
-            self._add("learners/wait", learner, t, 0.0 if busy > 1 else 100.0 - 100.0 * busy)
+        self._add("learners/gradients", learner, t, _percent(busy))
 
     def _close_step(self) -> None:
         """Add the finished step's mean losses to the charts."""
@@ -560,11 +560,10 @@ class PageState:
     def _windows(self, event: Event, t: float) -> None:
         step, terms = step_of(event), numbers(event.get("terms"))
         chart = self.charts["forgetting/windows"]
-        self._member_of = {w: f"member {i:.0f}" for w, i in numbers(event.get("members")).items()}
-        if self._member_of:
+        if numbers(event.get("members")):
             meaning = "Each curve is the loss on one held-out member, on that member's scale."
             chart.about = replace(chart.about, title="Loss by held-out member", meaning=meaning)
-        terms = {self._member_of.get(window, window): loss for window, loss in terms.items()}
+        terms = {self.overview.tally.window_name(window): loss for window, loss in terms.items()}
         curves = chart.curves
         for gone in [name for name in curves if name not in terms]:
             del curves[gone]
