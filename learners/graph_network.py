@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
+from workflow.migrations.modules import current_module
 
 LAYERS = 2
 LEARNING_RATE = 0.03
@@ -34,8 +36,6 @@ class GraphNetwork(nn.Module):
     """
 
     adds_input = True  # `Supervised` adds it instead if it predicts the change
-    _dimensions: int | None = None  # unknown in a module that an older version pickled
-    _pooled = False
 
     def __init__(
         self,
@@ -65,6 +65,9 @@ class GraphNetwork(nn.Module):
         self.last = nn.Linear(width, channels)
         for parameter in self.last.parameters():
             nn.init.zeros_(parameter)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(current_module("GraphNetwork", state))  # type: ignore[no-untyped-call]
 
     @property
     def traits(self) -> NetworkTraits:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from learners.components.grids import CONVOLUTIONS, check_fields, periodic_flags
 from workflow.data.abilities.network_traits import NetworkTraits
 from workflow.errors import ConfigError
+from workflow.migrations.modules import current_module
 
 FUNCTIONS = {1: nn.functional.conv1d, 2: nn.functional.conv2d, 3: nn.functional.conv3d}
 LEARNING_RATE = 0.08
@@ -38,10 +39,6 @@ class UNet(nn.Module):
     Attributes:
         adds_input: If False, the output is only the correction.
     """
-
-    # An object that an earlier release saved lacks these.
-    periodic: bool | Sequence[bool] = False
-    _mixed_edges: Sequence[bool] = ()
 
     def __init__(
         self,
@@ -85,6 +82,9 @@ class UNet(nn.Module):
         self.activation = nn.LeakyReLU(0.1)
         for parameter in self.last.parameters():
             nn.init.zeros_(parameter)
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__(current_module("UNet", state))  # type: ignore[no-untyped-call]
 
     @property
     def traits(self) -> NetworkTraits:

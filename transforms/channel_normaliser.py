@@ -48,9 +48,8 @@ class ChannelNormaliser(RunningNormaliser):
 
     # The moments describe one model step. Besides those of `RunningNormaliser`, they have
     # "<array>/axes", the number of grid axes, and whether any sample was "<array>/float64" or
-    # "<array>/masked". `uncentred` applies only with "<array>/uncentred", because earlier releases
-    # centred such channels all the same. All moments are those of physical values. They are NaN
-    # for a channel that has had no valid cell.
+    # "<array>/masked". "<array>/uncentred" marks those whose mean is not subtracted. All moments
+    # are those of physical values. They are NaN for a channel that has had no valid cell.
 
     arrays: tuple[str, ...] | None = None
     history: int = 0

@@ -1,7 +1,6 @@
 """Detection time and false positives of gradient voting, over many simulated runs.
 
     python -m benchmarks.aggregation.votes [--runs 200] [--steps 10000]
-    python -m benchmarks.aggregation.votes --cost [--values 1000000]
 
 Prints two Markdown tables. Runs vary the Byzantine workers, the weights and the arrival order. A
 run ends when all Byzantine workers are excluded, or when too few colluders remain to win a vote.
@@ -13,16 +12,11 @@ run ends when all Byzantine workers are excluded, or when too few colluders rema
     steps     steps until the run ended: median and maximum
     wrong     micro-batches per run whose wrong gradient entered an update
     votes     mean number of votes needed to decide a micro-batch
-
-`--cost` instead reports the reducer's CPU time per step: it checks each micro-batch's gradient
-against the digest from its three voters, then computes the median, norms and angles. Set
-`OMP_NUM_THREADS=1`, as a run does.
 """
 
 from __future__ import annotations
 
 import argparse
-import time
 from dataclasses import dataclass, field
 
 import numpy as np
@@ -35,10 +29,6 @@ from benchmarks.simulators.byzantine import (
 )
 from benchmarks.simulators.voting import SimulatedRun, StepFaults
 from learners.attacks import SignFlip
-from learners.reducers import median
-from learners.reducers.voted import VotedReducer
-from workflow.data.arrays.digests import digest_of
-from workflow.data.types import Gradient
 from workflow.votes.evidence import Evidence
 from workflow.votes.poll import majority
 
@@ -112,44 +102,11 @@ def honest_steps(steps: int) -> tuple[int, int]:
     return len(voted.evidence.pairs), len(voted.evidence.excluded)
 
 
-def costs(values: int) -> None:
-    """A line for each number of learners: the fastest of 15 steps."""
-    print("| learners (3 per micro-batch) | micro-batches | ms | ms per learner |")
-    print("|---|---|---|---|")
-    for learners in (45, 105, 315):
-        parts = learners // COPIES
-        rng = np.random.default_rng(parts)
-        gradients = [
-            Gradient(
-                learner=f"learner-{part}",
-                step=0,
-                part=part,
-                sample_keys=(),
-                digest="",
-                values=rng.standard_normal(values, dtype=np.float32),
-            )
-            for part in range(parts)
-        ]
-        voted = {f"part-{o.part:03}": digest_of({"values": o.values}) for o in gradients}
-        reducer, taken = VotedReducer(rule=median, quorum=parts), []
-        for _ in range(15):
-            began = time.process_time()
-            metadata, _ = reducer.reduce(0, gradients, voted)
-            taken.append(1e3 * (time.process_time() - began))
-            assert len(metadata["used"]) == parts
-        print(f"| {learners} | {parts} | {min(taken):.0f} | {min(taken) / learners:.1f} |")
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--runs", type=int, default=200)
     parser.add_argument("--steps", type=int, default=10_000)
-    parser.add_argument("--cost", action="store_true", help="measure the CPU time per step instead")
-    parser.add_argument("--values", type=int, default=1_000_000, help="gradient size for --cost")
     asked = parser.parse_args()
-    if asked.cost:
-        costs(asked.values)
-        return
     print(
         "| learners | Byzantine | attack | settled | detected | never | once "
         "| honest | steps | wrong | votes |\n" + "|---" * 11 + "|"

@@ -5,11 +5,11 @@ import pytest
 
 import billow
 from workflow.commands.cli.display.final_block import print_summary
+from workflow.migrations.summaries import current_summary
 from workflow.monitor.run_stats import WARNING, RunStats, WarningList
 from workflow.monitor.wording import explain_metric
 from workflow.scoring import field_scores
 from workflow.state.journal import ACTORS
-from workflow.state.liveness import ending_kind
 
 NETWORK = {"use": "torch.nn:Conv1d", "in_channels": 1, "out_channels": 1, "kernel_size": 1}
 CONFIG = {
@@ -53,7 +53,10 @@ def test_the_monitor_counts_the_restart_of_any_actor(actor):
 
 def test_only_older_runs_are_judged_by_their_words():
     summary = {"reason": "NodeLost: gone"}
-    assert (ending_kind(summary), ending_kind(summary | {"kind": ""})) == ("NodeLost", "")
+    assert [current_summary(summary | more)["kind"] for more in ({}, {"kind": ""})] == [
+        "NodeLost",
+        "",
+    ]
     event = {"t": 0.0, "event": WARNING, "why": "shard-0 was lost: gone"}
     for stored, kind in ({}, "lost shard-0"), ({"kind": ""}, ""):
         warnings = WarningList()

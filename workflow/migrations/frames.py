@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 
@@ -15,3 +15,8 @@ def current_index(index: dict[str, Any], files: Mapping[str, Sequence[int]]) -> 
         return index
     locations = {name: [name, 0, *files[f"frames/{name}.bin"], None] for name in index["pieces"]}
     return index | {"locations": locations}
+
+
+def without_frames(files: Iterable[str]) -> list[str]:
+    """Return a checkpoint's list of files without the frames, which it had up to format 7."""
+    return [name for name in files if not name.startswith("frames/")]

@@ -56,6 +56,11 @@ def current_header(stored: Mapping[str, Any]) -> dict[str, Any]:
     return about
 
 
+def current_normaliser(spec: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a stored normaliser with the fields that it has gained since."""
+    return {"raw": [], "fixed": {}, "scaling": {}, **spec}
+
+
 def former_defaults(was: Mapping[str, Any], now: Mapping[str, Any]) -> set[str]:
     """Return the dotted settings that differ from a checkpoint's only because it is older."""
     added = now.keys() - was.keys()

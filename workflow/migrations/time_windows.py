@@ -28,3 +28,8 @@ def current_time_windows(
             outputs[f"data/{len(tracks)}/{j}/0"] = values
         tracks.append(((member, box), [[*output, -1, {}, None, 0] for output in track]))
     return current | {"tracks": tracks}, outputs
+
+
+def is_same_corner(earlier: list[int], corner: list[int]) -> bool:
+    """Compare a track's corner with a new one. A mesh's begins with -1, and was once just [0]."""
+    return earlier == corner or (earlier == [0] and corner[0] == -1)

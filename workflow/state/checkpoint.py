@@ -42,7 +42,7 @@ from safetensors.numpy import load_file
 from workflow.data.arrays.stored import Source, is_stored
 from workflow.data.types import Array
 from workflow.errors import CheckpointError
-from workflow.migrations.frames import current_index
+from workflow.migrations.frames import current_index, without_frames
 from workflow.migrations.metadata import current_metadata
 from workflow.migrations.resume_state import upgrade_resume_state
 from workflow.migrations.validation_samples import current_samples
@@ -522,9 +522,8 @@ def _report_divergence(place: Path, usable: Sequence[Path]) -> None:
 def verify_checkpoint(path: Path, *, frames: bool = True) -> None:
     """Raise CheckpointError if a file of a checkpoint, or with `frames` a frame, is damaged."""
     facts = _stored_metadata(path)
-    for name in facts["files"]:
-        if not name.startswith(f"{frame_files.FOLDER}/"):  # listed up to format 7
-            _checked(path, name, facts)
+    for name in without_frames(facts["files"]):
+        _checked(path, name, facts)
     for location in sorted(frame_locations(path, facts).values()) if frames else ():
         if not frame_files.is_intact(path, location):
             name = frame_files.file_of(location.file_id)

@@ -32,6 +32,7 @@ import numpy as np
 import orjson
 
 from workflow.errors import DataError
+from workflow.migrations.journals import iterations_ahead
 from workflow.system.processes import process_identity
 
 log = logging.getLogger(__name__)
@@ -386,8 +387,7 @@ def _is_ahead(event: Event | None, resume: Event) -> bool:
     step = number(event.get("step"))
     if event.get("stream") != resume.get("stream") or step is None:
         return False
-    ahead = resume.get("ahead")  # absent in checkpoints of format 1, where numbers only rise
-    return step in ahead if isinstance(ahead, list) else bool(step > resume["after"])
+    return step in iterations_ahead(resume, [step])
 
 
 def read_journal(path: Path, *, undone: bool = False) -> Events:

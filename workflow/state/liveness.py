@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Literal
 
+from workflow.migrations.summaries import current_summary
 from workflow.state.divergence import describe_divergence
 from workflow.state.journal import HEARTBEAT, Event, Journal, decode, run_file
 from workflow.state.journal_reader import lines_reversed
@@ -45,7 +46,7 @@ class RunStatus:
     state: Literal["queued", "requeued", "running", "waiting", "ended", "stopped", "failed", "lost"]
     why: str
     over: bool = True  # the state is final; an unresponsive run with a live process may recover
-    kind: str = field(default="", compare=False)  # see `ending_kind`
+    kind: str = field(default="", compare=False)  # of its summary
     shown: str = field(default="", compare=False)  # see `ending_word`
 
     @property
@@ -65,15 +66,9 @@ def without_job(folder: Path, status: RunStatus) -> RunStatus:
 def ending_word(summary: Mapping[str, Any]) -> str:
     """Return what people are told of a finished run. One that stopped at a limit has ended."""
     status = str(summary.get("status"))
-    at_a_limit = not summary["signal"] if "signal" in summary else ending_kind(summary) in LIMITS
     if describe_divergence(summary):
         return "diverged"
-    return "ended" if status == "stopped" and at_a_limit else status
-
-
-def ending_kind(summary: Mapping[str, Any]) -> str:
-    """Return what ended a run. Older summaries have it only at the start of their reason."""
-    return str(summary.get("kind", str(summary.get("reason")).partition(":")[0]))
+    return "ended" if status == "stopped" and not summary.get("signal") else status
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,7 +142,7 @@ class LivenessMonitor:
             status = summary.get("status")
             if status in ENDINGS:
                 why = str(summary.get("reason") or "no more data")
-                kind, word = ending_kind(summary), ending_word(summary)
+                kind, word = summary["kind"], ending_word(summary)
                 return RunStatus(state=status, why=why, kind=kind, shown=word)
             return RunStatus(state="failed", why=f"summary.json has the unknown status {status!r}")
         if sign is None:
@@ -241,7 +236,7 @@ def read_summary(folder: Path) -> dict[str, Any] | None:
     except (OSError, ValueError, RecursionError) as e:
         log.warning("%s: cannot be read: %s", Path(folder) / SUMMARY, e)
         return None
-    return summary if isinstance(summary, dict) else None
+    return current_summary(summary) if isinstance(summary, dict) else None
 
 
 def is_inline(folder: Path) -> bool:

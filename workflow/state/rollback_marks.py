@@ -6,6 +6,7 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
+from workflow.migrations.journals import iterations_ahead
 from workflow.state.journal import REPEAT, STEP_EVENTS, Event, number
 
 ITERATIONS = 512  # the newest ones, whose events can be withdrawn
@@ -52,10 +53,8 @@ class RollbackMarks:
         """Return the events before `offset` to subtract, or None if more than these is undone."""
         if rollback["event"] == REPEAT:
             return [] if self._step < rollback["step"] else None
-        stream, ahead = str(rollback.get("stream")), rollback.get("ahead")
-        if not isinstance(ahead, list):  # a checkpoint of format 1
-            ahead = [step for name, step in self._recent if step > rollback["after"]]
-            ahead.append(rollback["after"] + 1)
+        stream = str(rollback.get("stream"))
+        ahead = iterations_ahead(rollback, (step for _, step in self._recent))
         older = self._older.get(stream, -math.inf)
         if rollback["since"] < offset or any(step <= older for step in ahead):
             return None

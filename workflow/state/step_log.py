@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from workflow.migrations.journals import went_on_after
 from workflow.state.journal import Event, read_journal
 
 
@@ -41,7 +42,7 @@ def read_step_log(folder: Path) -> StepLog:
                 past.updates[step] = event
             case "weights/digest":
                 past.digests[step] = event["value"]
-            case "learner/rewound" if not event.get("repeated"):  # earlier versions went on
+            case "learner/rewound" if went_on_after(event):
                 past.rewound.add(event["was"])
             case "vote/deal":
                 past.deals[step] = event

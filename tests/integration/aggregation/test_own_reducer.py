@@ -63,7 +63,7 @@ def test_the_documented_class_trains_on_several_reducers(run_small, reference_ru
 
 @pytest.mark.medium
 def test_chunks_of_voted_gradients_have_their_own_digests(run_small, reference_run):
-    voted = ("reducer.redundancy=3", "reducer.use=learners.reducers.voted:VotedReducer")
+    voted = ("reducer.redundancy=3", "reducer.use=tests.support.plugins.voted_reducer:VotedReducer")
     sharded = run_small(*SHORT, *voted, COUNT, inline=True)
     assert sharded.summary["weights_digest"] == reference_run(*SHORT).summary["weights_digest"]
 

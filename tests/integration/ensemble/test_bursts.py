@@ -15,10 +15,10 @@ from tests.support.sources import generators
 from transforms.fields import NextStep
 from workflow.data.tiles import tiled
 from workflow.ingest.actors import member_actor
-from workflow.ingest.ensemble import feeds
 from workflow.ingest.ensemble.design import MemberSpec
 from workflow.ingest.ensemble.producer_feed import ProducerFeed
 from workflow.ingest.messages import MemberRequest
+from workflow.streams.openpmd import layout_opener
 from workflow.streams.openpmd.bursts import MOST_OUTPUTS
 from workflow.streams.openpmd.iteration import open_layout
 from workflow.streams.openpmd.layout_opener import LayoutOpener
@@ -60,7 +60,9 @@ def test_frames_equal_those_that_are_parsed_anew(tiles, monkeypatch):
         return values, [vars(replace(f, arrays={})) | f.box.bounds_m for f in frames]
 
     parsed = []
-    monkeypatch.setattr(feeds, "open_layout", lambda *a: parsed.append(a) or open_layout(*a))
+    monkeypatch.setattr(
+        layout_opener, "open_layout", lambda *a, **k: parsed.append(a) or open_layout(*a, **k)
+    )
     opener = LayoutOpener("test")
     for output in outputs_of(feed_of()):
         anew = open_layout(output.content, "test", StreamWarnings("test"))

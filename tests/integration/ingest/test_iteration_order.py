@@ -112,13 +112,13 @@ def test_repeated_iterations_are_counted_as_dropped(tmp_path, shuffled, readers,
 def test_an_iteration_that_vanishes_in_the_driver_fails_the_run(
     tmp_path, shuffled, monkeypatch, make_config
 ):
-    on_polled = IngestCoordinator._on_polled
+    on_polled = IngestCoordinator._record_poll
 
     def forgetful(self, reader, polled, *payloads):
         vanishes = polled and polled.iteration and polled.iteration.number == 60
         on_polled(self, reader, None if vanishes else polled, *payloads)
 
-    monkeypatch.setattr(IngestCoordinator, "_on_polled", forgetful)
+    monkeypatch.setattr(IngestCoordinator, "_record_poll", forgetful)
     with pytest.raises(billow.RunFailed, match="counted 18 boxes, but the ledger has 16") as error:
         billow.run(make_config(shuffled), "transforms.count=1", out=tmp_path / "run", inline=True)
     assert billow.load_run(error.value.folder).summary["ledger_closed"] is False

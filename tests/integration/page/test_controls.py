@@ -102,7 +102,7 @@ def test_the_saved_file_is_the_page_and_needs_no_server(losing, tab, tmp_path, w
     assert tab.get_attribute("#verdict", "class") == "bad"
     assert "saved on" in tab.inner_text("#why")
     assert f"{RECORD}: truth" in tab.inner_text("#fields")
-    assert tab.locator("img, button:text-is('CSV')").count() == 0
+    assert tab.locator("img, figure button:text-is('CSV')").count() == 0
     assert tab.evaluate("document.documentElement.scrollWidth") == width
     assert tab.locator("#ledger h3").bounding_box()["height"] < 60
     assert download(tab, "fields/" + RECORD + " truth", "PNG").startswith(b"\x89PNG")

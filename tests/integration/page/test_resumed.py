@@ -1,5 +1,7 @@
 """What the page says of a run that was lost and resumed, beside its summary."""
 
+import subprocess
+import sys
 import time
 
 import numpy as np
@@ -8,9 +10,15 @@ import pytest
 import billow
 from workflow.monitor.page.flow import format_rate
 from workflow.monitor.page.reader import read_page
-from workflow.state.journal import Journal
 
 pytestmark = pytest.mark.medium
+
+KILLED = """
+import pathlib, sys
+from workflow.state.journal import Journal
+with Journal(pathlib.Path(sys.argv[1]), "run") as journal:
+    journal.heartbeat()
+"""
 
 
 def wave(seed):
@@ -34,8 +42,7 @@ def resumed(tmp_path_factory):
     folder = tmp_path_factory.mktemp("resumed") / "run"
     billow.run(config, "limits.max_steps=20", out=folder, inline=True)
     billow.resume(folder, "limits.max_steps=40", inline=True)
-    with Journal(folder / "journal" / "run.jsonl", "run") as journal:
-        journal.heartbeat()  # of a start that was killed
+    subprocess.run([sys.executable, "-c", KILLED, folder / "journal" / "run.jsonl"], check=True)
     (folder / "summary.json").unlink()
     summary = billow.resume(folder, "limits.max_steps=null", inline=True).summary
     return read_page(folder).news(0, time.time()), summary

@@ -126,7 +126,7 @@ def test_every_algorithm_runs_in_blocks(peers, shared, own, plan):
         [FIVE, COUNT, "reducer.rule=krum", NAN],
         [*VOTES, COUNT, SPARSE, f"learners.attacks={FLIP}"],
         [*VOTES, SHARDED, "reducer.tolerance=1e-4"],
-        [*VOTES, "reducer.use=learners.reducers.voted:VotedReducer"],
+        [*VOTES, "reducer.use=tests.support.plugins.voted_reducer:VotedReducer"],
         [FIVE, "reducer.redundancy=Adaptive"],
     ],
     ids=lambda settings: " ".join(one.partition("=")[0] for one in settings[1:]),

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from learners.reducers.voted import VotedReducer
+from tests.support.plugins.voted_reducer import VotedReducer
 from workflow.data.types import Array, Update
 
 

@@ -141,11 +141,10 @@ def test_changes_to_plug_ins_their_imports_and_the_solver_are_found(tmp_path):
     assert changed_code(Path("run")) == [f"{tmp_path}/queued_helper.py", f"{tmp_path}/solver.sh"]
 
 
-def test_stored_jobs_are_compared_if_they_have_digests():
+def test_a_stored_job_is_compared():
     assert changed_code(RELEASED / "job-code-1") == []
     Path("solver.sh").write_text("")
     assert changed_code(RELEASED / "job-code-1") == ["solver.sh"]
-    assert changed_code(RELEASED / "job-format-1") == []
 
 
 def test_a_program_gets_its_share_outside_the_container(monkeypatch):

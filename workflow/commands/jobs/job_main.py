@@ -43,7 +43,7 @@ from workflow.errors import (
 )
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.divergence import describe_divergence
-from workflow.state.liveness import ending_kind, read_summary
+from workflow.state.liveness import read_summary
 from workflow.system.backoff import Backoff
 from workflow.system.process.descendants import owning_descendants
 from workflow.system.process.signals import STOPS, WARNINGS
@@ -196,7 +196,7 @@ class Supervisor:
         return code
 
     def _infrastructure_failed(self) -> bool:
-        kind = ending_kind(read_summary(self._folder) or {})
+        kind = (read_summary(self._folder) or {}).get("kind")
         return kind in {error.__name__ for error in INFRASTRUCTURE}
 
     def _start_simulation(self, allocation: Allocation) -> None:

@@ -32,11 +32,7 @@ def record_code(folder: Path, settings: SlurmSettings, config: Config) -> None:
 
 def changed_code(folder: Path) -> list[str]:
     """Return the recorded files that have other contents now. A container may not see all."""
-    try:
-        stored = json.loads((folder / CODE).read_text())
-    except OSError, ValueError:  # an earlier release has submitted the job
-        return []
-    digests = stored["files"] if stored.get("version") == VERSION else {}
+    digests = json.loads((folder / CODE).read_text())["files"]
     return [file for file, digest in digests.items() if _digest(Path(file)) not in (digest, None)]
 
 

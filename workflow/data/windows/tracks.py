@@ -29,7 +29,7 @@ from workflow.data.windows.growth import GrowthMonitor
 from workflow.data.windows.period import Instant, ModelStep, instant_of
 from workflow.data.windows.steps import POSITIONS
 from workflow.errors import CheckpointError, ConfigError
-from workflow.migrations.time_windows import current_time_windows
+from workflow.migrations.time_windows import current_time_windows, is_same_corner
 
 log = logging.getLogger(__name__)
 
@@ -386,7 +386,7 @@ class TimeWindows:
         key = (*place, record)
         corner = _corner(frame)
         kept = self._kept.get(key)
-        if kept and not _is_same(kept.corner, corner):  # the box has moved
+        if kept and not is_same_corner(kept.corner, corner):  # the box has moved
             kept = None
         if values is None:
             if kept is None or not stored.is_intact([kept.values]):
@@ -434,7 +434,7 @@ class TimeWindows:
         if not last.corner or now.number not in (-1, last.number + 1):
             return (), FILLING
         # An output with only arrays beside the grid has a box without axes.
-        has_moved = not _is_same(last.corner, now.corner) and any(last.corner + now.corner)
+        has_moved = not is_same_corner(last.corner, now.corner) and any(last.corner + now.corner)
         if has_moved and now.corner[0] == MESH:
             self._warn("mesh", f"A time window ends at time {now.at.time_s:g}: {OTHER_MESH}.")
             return (), f"{NO_WINDOW}: {OTHER_MESH}"
@@ -652,11 +652,6 @@ def _fill_among(values: Sequence[float], fills: Sequence[float]) -> float:
 
 def _is_of(path: str, record: str) -> bool:
     return f"{path}/".startswith(f"{record}/")
-
-
-def _is_same(earlier: list[int], corner: list[int]) -> bool:
-    """Compare two corners. In older checkpoints, that of any mesh is [0]."""
-    return earlier == corner or (earlier == [0] and corner[0] == MESH)
 
 
 def _dropped(frame: Frame, reason: str, kind: DropKind = "no_window") -> Dropped:

@@ -13,7 +13,7 @@ from workflow.driver.planning.plan import Plan
 from workflow.errors import ConfigError
 from workflow.state.checkpoint import list_checkpoints
 from workflow.state.journal import run_file
-from workflow.state.liveness import LIMITS, SUMMARY, confirmed_status, ending_kind, read_summary
+from workflow.state.liveness import LIMITS, SUMMARY, confirmed_status, read_summary
 from workflow.streams.files.queue import last_written_ns
 
 JOB = "job"  # the subfolder that `billow submit` writes
@@ -68,7 +68,7 @@ def finished_summary(
         )
         is_finished = has_same_data and not has_more_steps
     else:
-        is_at_limit = ending_kind(summary) in LIMITS or not summary.get("signal")
+        is_at_limit = summary["kind"] in LIMITS or not summary.get("signal")
         is_finished = is_at_limit and before.limits == config.limits
     return {**summary, "signal": None} if is_finished else None
 

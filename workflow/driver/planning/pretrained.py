@@ -22,6 +22,7 @@ from workflow.data.windows.steps import INPUT, MESH, TARGET
 from workflow.driver.plugin_abilities import KeepsStatistics
 from workflow.errors import ConfigError
 from workflow.ingest.contracts import ContractCheck
+from workflow.migrations.metadata import current_normaliser
 from workflow.streams.layouts.numbering import ListedOutput
 
 log = logging.getLogger(__name__)
@@ -143,11 +144,10 @@ def _warn_of_other_function(model: Any, normaliser: Any) -> None:
 
 def _can_keep(source: Mapping[str, Any], normaliser: Any) -> bool:
     """Return whether the source's statistics mean the same to this normaliser; warn if not."""
-    theirs = source["normaliser"] or {}
+    theirs = current_normaliser(source["normaliser"] or {})
     why = "cannot be frozen"
     if normaliser is None or hasattr(normaliser, "freeze_after"):
         own = plugins.spec(normaliser) if normaliser else {}
-        theirs = {"raw": [], "fixed": {}, "scaling": {}, **theirs}  # earlier releases lack them
         keys = sorted({"use", *theirs.keys() & own.keys()} - {"freeze_after", "floor"})
         other = next((key for key in keys if theirs.get(key) != own.get(key)), None)
         if other is None:

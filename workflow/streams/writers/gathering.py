@@ -132,8 +132,11 @@ class GatheringService(WriterService):
         return super().break_off()
 
     def disconnect(self) -> None:
-        """Let the readers take what a simulation has written before it died."""
-        if self._is_open:
+        """Let the readers take what a simulation has written before it died.
+
+        Without readers the stream stays open, as closing would remove a successor's contact file.
+        """
+        if self._is_open and self._writer.is_connected():
             with suppress(StreamError):
                 self.break_off()
 

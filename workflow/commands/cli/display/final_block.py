@@ -34,7 +34,7 @@ from workflow.state.checkpoint import INCOMPLETE, read_metadata, usable_checkpoi
 from workflow.state.journal import as_int, run_file
 from workflow.state.journal_reader import events_reversed
 from workflow.state.ledger_entries import format_bytes
-from workflow.state.liveness import ending_kind, ending_word
+from workflow.state.liveness import ending_word
 from workflow.state.simulation_wait import describe_wait
 from workflow.streams.readers.copier import MISSING
 from workflow.system.commands import billow_command, short_path, spelled
@@ -78,7 +78,7 @@ def print_summary(summary: Summary, folder: Path) -> None:
 
 def _status(summary: Summary) -> str:
     state, reason = ending_word(summary), summary["reason"]
-    if ending_kind(summary) == KeyboardInterrupt.__name__:
+    if summary["kind"] == KeyboardInterrupt.__name__:
         return "aborted by a second Ctrl-C, without a complete final checkpoint"
     if summary["status"] == "failed":
         return f"failed: {reason}"

@@ -14,7 +14,6 @@ from workflow.monitor.diagnosis.report import stored_diagnosis
 from workflow.monitor.loggers.progress import tracked_runs
 from workflow.scoring.model_verdict import Verdict
 from workflow.state.checkpoint import FOLDER, list_checkpoints
-from workflow.state.liveness import ending_kind
 from workflow.system.commands import billow_command
 
 
@@ -83,7 +82,7 @@ def _continuation(
     overrides = []
     if config.limits.max_steps is not None and config.limits.max_steps <= steps:
         overrides.append(f"limits.max_steps={2 * steps}")
-    if ending_kind(summary) == "validation.patience":
+    if summary["kind"] == "validation.patience":
         overrides.append(f"validation.patience={2 * summary['best']['stale']}")
     if summary["status"] == "ended" or (overrides and summary.get("stream_state") == "ended"):
         more = _steps_short(summary, config) or steps
