@@ -10,7 +10,12 @@ PYTEST = $(TEST_PYTHON) -m pytest
 IN_PARALLEL = -n $(JOBS) --dist loadfile --no-loadscope-reorder
 NOT_FAST = medium or slow or release
 SERIAL_FILES = $(shell grep -rl --include='test_*.py' mark.serial tests)
-INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
+PIP = $(BIN)/python -m pip install --quiet --disable-pip-version-check
+INSTALL = $(PIP) -c constraints.txt
+# The last PyTorch with TorchScript, which the export of that name and torch_geometric need.
+OLD_TORCH = .venv/torch-2.15
+TORCHSCRIPT_FILES = $(shell grep -rl --include='test_*.py' mark.torchscript tests)
+TORCHSCRIPT = PYTHONPATH=$(CURDIR)/$(OLD_TORCH) $(PYTEST) $(IN_PARALLEL) -m torchscript
 
 .PHONY: run test test-fast test-slow test-all kernels lint docs bench clean
 
@@ -23,16 +28,19 @@ test: .venv/installed-test
 
 # The markers are in tests/support/schedule.py. Each test's time goes to build/reports/.
 test-fast: kernels
-	$(PYTEST) --forks $(IN_PARALLEL) -m "not ($(NOT_FAST))" --junitxml=build/reports/fast.xml
+	$(PYTEST) --forks $(IN_PARALLEL) -m "not ($(NOT_FAST) or torchscript)" \
+		--junitxml=build/reports/fast.xml
 
-test-slow: kernels
+test-slow: kernels $(OLD_TORCH)
 	$(PYTEST) --ci -m serial $(SERIAL_FILES) --junitxml=build/reports/serial.xml
-	$(PYTEST) --ci --forks $(IN_PARALLEL) -m "($(NOT_FAST)) and not serial" \
+	$(TORCHSCRIPT) --ci $(TORCHSCRIPT_FILES) --junitxml=build/reports/torchscript.xml
+	$(PYTEST) --ci --forks $(IN_PARALLEL) -m "($(NOT_FAST)) and not (serial or torchscript)" \
 		--junitxml=build/reports/slow.xml
 
-test-all: kernels lint docs
+test-all: kernels $(OLD_TORCH) lint docs
 	$(PYTEST) -m serial $(SERIAL_FILES)
-	$(PYTEST) $(IN_PARALLEL) -m "not serial"
+	$(TORCHSCRIPT) $(TORCHSCRIPT_FILES)
+	$(PYTEST) $(IN_PARALLEL) -m "not (serial or torchscript)"
 
 kernels: .venv/installed-test
 	$(TEST_PYTHON) -m tests.support.compile_kernels
@@ -58,6 +66,9 @@ bench: .venv/installed-test
 	$(INSTALL) --editable '.[test]'
 	$(INSTALL) --no-deps --upgrade --target .venv/adios2-2.12 'adios2==2.12.*'
 	touch $@
+
+$(OLD_TORCH): | .venv/installed
+	$(PIP) --target $@ 'torch==2.15.*'
 
 .venv/installed-docs: pyproject.toml .venv/installed
 	$(INSTALL) --editable '.[docs]'

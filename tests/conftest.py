@@ -7,6 +7,7 @@ import os
 import tarfile
 from collections.abc import Callable, Iterator
 from functools import cache, partial
+from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,12 @@ recipe.busy_cores = lambda: 0
 def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "serial: a medium, slow or release test that runs alone")
     config.addinivalue_line("markers", "no_forks: needs new interpreters, even with --forks")
+    config.addinivalue_line("markers", "torchscript: needs PyTorch 2.15; see the Makefile")
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("torchscript") and not version("torch").startswith("2.15."):
+        pytest.skip("needs PyTorch 2.15, the last with TorchScript")
 
 
 def pytest_unconfigure() -> None:

@@ -159,10 +159,8 @@ def check_exports(trial, reference, tolerance, folder):
     exported = load(billow.export(trial.run, folder / "model.safetensors", allow_failing=True))
     assert_close(exported.predict(batch)["target"], trial.model().predict(batch)["target"], 1e-12)
     if trial.features.stop_fraction < 0.25:  # three seeds in ten, as tracing is slow
-        script = torch.jit.load(
-            billow.export(trial.run, folder / "model.pt", format="torchscript", allow_failing=True)
-        )
-        found = script(*map(torch.tensor, batch.values())).detach()
+        file = billow.export(trial.run, folder / "model.pt2", allow_failing=True)
+        found = torch.export.load(file).module()(*map(torch.tensor, batch.values())).detach()
         assert_close(found, reference.predict(reference.inputs), tolerance)
 
 

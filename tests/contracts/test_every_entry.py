@@ -43,30 +43,43 @@ def inferred(source, parameters):
         return [step.read("prediction/target") for step in steps][-1]
 
 
-def without_billow(inputs, parameters, capsys):
+def inputs_of(name):
+    frames, keywords = entries.arguments(name)
+    given = keywords.get("given", frames[:, :0])
+    return {"input": np.hstack([frames, given]), **keywords.get("mesh", {})}
+
+
+def with_parameters(inputs, parameters):
     constants = [np.full_like(inputs["input"][:, :1], v) for v in (parameters or {}).values()]
-    inputs = inputs | {"input": np.hstack([inputs["input"], *constants])}
+    return inputs | {"input": np.hstack([inputs["input"], *constants])}
+
+
+def in_onnxruntime(inputs):
     assert "ScatterND" not in {node.op_type for node in onnx.load("m.onnx").graph.node}
     session = open_session(Path("m.onnx").read_bytes())
     types = {put.name: "f8" if "double" in put.type else "f4" for put in session.get_inputs()}
-    yield "onnxruntime", session.run(None, {n: inputs[n].astype(t) for n, t in types.items()})[0]
-    if hasattr(torch.jit, "trace"):
-        yield "TorchScript", kit.torchscript()(*map(torch.tensor, inputs.values()))
-    else:
-        assert main(["export", "run", "--out", "m.torchscript", "--allow-failing"]) == 2
-        assert f"{torch.__version__} has no TorchScript" in capsys.readouterr().err
+    return session.run(None, {n: inputs[n].astype(t) for n, t in types.items()})[0]
+
+
+@pytest.mark.torchscript
+@pytest.mark.parametrize("name", KINDS)
+def test_torchscript_agrees(tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    inputs, parameters = inputs_of(name), KINDS[name].parameters
+    expected = entries.train(name, "run").predict(inputs, parameters=parameters)["target"]
+    found = kit.torchscript()(*map(torch.tensor, with_parameters(inputs, parameters).values()))
+    np.testing.assert_allclose(found, expected, rtol=0, atol=1e-3 * np.nanstd(expected))
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_all_entries_agree(tmp_path, monkeypatch, capsys, caplog, name):
+def test_all_entries_agree(tmp_path, monkeypatch, caplog, name):
     monkeypatch.chdir(tmp_path)
     kind = KINDS[name]
     model = entries.train(name, "run")
     entries.write(name, "start.bp5", max(1, kind.history))
     entries.write(name, "next.bp5", kind.history + 1)
     frames, keywords = entries.arguments(name)
-    given = keywords.get("given", frames[:, :0])
-    inputs = {"input": np.hstack([frames, given]), **keywords.get("mesh", {})}
+    inputs = inputs_of(name)
     for file in ("m.safetensors", "m.onnx"):
         billow.export("run", file, allow_failing=True)
     caplog.clear()
@@ -74,7 +87,7 @@ def test_all_entries_agree(tmp_path, monkeypatch, capsys, caplog, name):
     expected = model.predict(inputs, parameters=kind.parameters)["target"]
     assert np.isnan(expected).sum() == 2 * (name == "fill values")
     assert (expected == entries.WALL).sum() == 3 * (name == "walls")
-    results = dict(without_billow(inputs, kind.parameters, capsys))
+    results = {"onnxruntime": in_onnxruntime(with_parameters(inputs, kind.parameters))}
     for source in ("run", "m.safetensors", "m.onnx"):
         for entry, result in in_python(kit.load(source), frames, inputs, keywords, kind.history):
             results[f"{source}: {entry}"] = result

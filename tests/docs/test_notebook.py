@@ -13,7 +13,7 @@ from tests.support.command_line import started
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # of torch.jit and Jupyter's paths
+    pytest.mark.filterwarnings("ignore::DeprecationWarning"),  # of Jupyter's paths
 ]
 
 
@@ -48,9 +48,9 @@ def test_a_module_from_a_cell_is_trained_fine_tuned_and_called(tmp_path, monkeyp
 
     run = max((tmp_path / "runs").iterdir())  # the kernel has ended
     with started(
-        tmp_path, "export", run, "--out", tmp_path / "m.torchscript", "--allow-failing"
+        tmp_path, "export", run, "--out", tmp_path / "m.pt2", "--allow-failing"
     ) as process:
         assert process.wait(timeout=120) == 0, process.output()
     constant = torch.full((1, 1, 50), 300.0)
-    module = torch.jit.load(tmp_path / "m.torchscript")
+    module = torch.export.load(tmp_path / "m.pt2").module()
     assert module(constant).detach().numpy() == pytest.approx(300, abs=0.3)

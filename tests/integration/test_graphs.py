@@ -10,6 +10,7 @@ from workflow.commands.cli.app import main
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.torchscript
 def test_a_graph_network_learns_and_is_exported(tmp_path, capsys):
     config, exported = graphs.write_config(tmp_path), tmp_path / "model.safetensors"
     assert main(["check", str(config)]) == 0
@@ -34,6 +35,7 @@ def test_a_graph_network_learns_and_is_exported(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(("least", "stored"), [(20, False), (6000, True)])
+@pytest.mark.torchscript
 def test_a_resumed_run_ends_with_the_same_weights(tmp_path, least, stored):
     config = graphs.write_config(tmp_path, least)
     whole = billow.run(config, out=tmp_path / "whole", inline=True).summary

@@ -87,7 +87,9 @@ def test_a_mesh_in_another_unit_gets_a_warning(steady, tmp_path, caplog, scale):
     assert ("mean edge length" in caplog.text) == (scale > 1)
 
 
-@pytest.mark.parametrize("name", ["model.onnx", "model.pt"])
+@pytest.mark.parametrize(
+    "name", ["model.onnx", pytest.param("model.pt", marks=pytest.mark.torchscript)]
+)
 def test_exports_take_any_number_of_nodes_and_edges(steady, tmp_path, name):
     kind = "onnx" if name.endswith("onnx") else "torchscript"
     assert (

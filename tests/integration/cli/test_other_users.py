@@ -91,7 +91,8 @@ def test_the_run_folder_and_the_copy_of_the_code_are_private(trained):
         "export run --out out.safetensors",
         "export run --quantize int8 --calibration-steps 0 --out out.safetensors",
         "export run --out out.onnx",
-        "export run --out out.torchscript",
+        pytest.param("export run --out out.pt2", marks=pytest.mark.medium),
+        pytest.param("export run --out out.torchscript", marks=pytest.mark.torchscript),
         "infer run --on data.bp5 --out out.bp5",
         "evaluate run --on data.bp5 --out out",
         "report run --out out.html",
@@ -131,7 +132,7 @@ def test_a_model_that_needs_its_credential_is_exported_only_as_a_graph(here, cap
     assert main(["export", "run", "--out", "out.safetensors", "--allow-failing"]) == 2
     assert "wrong token" in capsys.readouterr().err
     assert not Path("out.safetensors").exists()
-    assert main(["export", "run", "--out", "out.torchscript", "--allow-failing"]) == 0
+    assert main(["export", "run", "--out", "out.onnx", "--allow-failing"]) == 0
 
 
 def give_away(folder):

@@ -14,7 +14,7 @@ from tests.integration.contract.kit import command, config, run, waves, write
 
 GATED = {"use": "learners.gated_net:GatedNet", "channels": 1, "width": 2, "periodic": True}
 POINTWISE = {"use": "torch.nn:Conv2d", "in_channels": 1, "out_channels": 1, "kernel_size": 1}
-FORMATS = ["onnx", "torchscript"]
+FORMATS = ["onnx", pytest.param("torchscript", marks=pytest.mark.torchscript)]
 
 
 class SmoothsWideGrids(nn.Conv2d):

@@ -146,6 +146,7 @@ def test_one_gpu_trains_without_nccl_and_then_serves_the_model(python, command):
     python("-c", re.search(r"```python\n(.*?)```", section, re.S)[1] + DEVICES, **one)
 
 
+@pytest.mark.torchscript
 def test_torchscript_has_no_device_of_its_own(python, command):
     billow.run("my.yaml", "learners.model.network.use=mine:Pointwise", out="run", inline=True)
     command("export", "run", "--format", "torchscript", "--out", "m.pt", "--allow-failing")

@@ -8,6 +8,7 @@ import os
 import re
 import shutil
 import subprocess
+from importlib import metadata
 from pathlib import Path
 
 RECIPE = Path(__file__).parents[3] / "examples/cluster/Dockerfile"
@@ -37,8 +38,8 @@ def build_image(image, wheels):
     work.mkdir(exist_ok=True)
     mount = f"mount -t overlay none -o lowerdir=/opt,upperdir={image}/opt,workdir={work} /opt"
     script = "\n".join([mount, *installing])
-    constraints = RECIPE.parents[2] / "constraints.txt"
-    torch = re.search(r"^torch==(.*)", constraints.read_text(), re.M)[1]
-    versions = {"PYTORCH": f"pytorch={torch}=cpu_generic*", "UV_CONSTRAINT": str(constraints)}
+    constraints = image.with_name("constraints.txt")  # conda-forge's PyTorch may be older than ours
+    constraints.write_text(f"ray=={metadata.version('ray')}")
+    versions = {"PYTORCH": "pytorch=*=cpu_generic*", "UV_CONSTRAINT": str(constraints)}
     command = ["unshare", "--mount", "bash", "-ec", script]
     subprocess.run(command, cwd=wheels, env=os.environ | versions, check=True)

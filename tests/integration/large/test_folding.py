@@ -93,6 +93,7 @@ def test_a_stride_is_refused_where_nothing_advances(tmp_path, capsys):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trained_on", [np.s_[:, :], np.s_[1:, :]], ids=["even", "odd"])
+@pytest.mark.torchscript
 def test_the_exports_of_a_folded_model_take_even_and_odd_grids(init, trained_on):
     config = yaml.safe_load(with_offer(init(lambda t: beside_land(t)[trained_on], outputs=30)))
     config["learners"]["model"] |= {"conserved": []}

@@ -134,6 +134,7 @@ def test_init_finds_the_domain_at_any_size(grid, budget):
 
 
 @pytest.mark.medium
+@pytest.mark.torchscript
 def test_every_export_wraps_and_conserves_on_the_whole_grid():
     cheap = "limits.max_steps=3", "learners.model.network.width=2", "learners.ema=null"
     billow.run(initial_config((260, 264)), *cheap, out="run", inline=True)

@@ -58,7 +58,12 @@ def test_a_rollout_keeps_everything(study):
 
 
 @pytest.mark.parametrize(
-    ("kind", "suffix"), [("safetensors", "safetensors"), ("onnx", "onnx"), ("torchscript", "pt")]
+    ("kind", "suffix"),
+    [
+        ("safetensors", "safetensors"),
+        ("onnx", "onnx"),
+        pytest.param("torchscript", "pt", marks=pytest.mark.torchscript),
+    ],
 )
 def test_every_export_has_the_scaling_and_the_constraints(study, kind, suffix):
     folder, _, model = study

@@ -242,7 +242,7 @@ def test_a_resume_trains_on_longer_rollouts(source, limit, request):
     if limit is None:
         assert held_out_times() <= validated  # none of them was trained on
     assert main(["evaluate", "run", "--plain"]) == 0
-    kit.torchscript()
+    billow.export("run", "model.safetensors", allow_failing=True)
 
     extra = billow.resume("run", "limits.steps_after_end=3", inline=inline).summary
     assert extra["training_steps"] == second["training_steps"] + 3
@@ -329,7 +329,8 @@ def test_foreign_weights_bring_their_normalisation(caplog):
     fixed = "transforms.normaliser.fixed={target: {mean: [280], std: [25]}}"
     assert not kit.run(kit.config(init_from="saved.pt"), frozen, fixed)["warnings"]
     kit.run(kit.config(init_from="run"), frozen, out="next")
-    for found in (kit.load()(x), kit.load("next")(x), kit.torchscript()(torch.tensor(x))):
+    exported = billow.export("run", "model.safetensors", allow_failing=True)
+    for found in (kit.load()(x), kit.load("next")(x), kit.load(exported)(x)):
         np.testing.assert_allclose(found, expected, atol=1e-3)
 
     kit.run(kit.config(init_from="saved.pt", predict_change=True), out="other")

@@ -35,6 +35,7 @@ def two_fields(seed, fill=None):
         yield {"u": (u, 1e-6 * output["u"])}
 
 
+@pytest.mark.torchscript
 def test_the_module_is_the_network_between_its_normalisations():
     kit.run(kit.config({"use": kit.conv, "channels": 2, "out": 2}, producer=two_fields))
     model = kit.load()
@@ -71,6 +72,7 @@ def test_the_module_is_the_network_between_its_normalisations():
     ("stage", "channels", "options"),
     [({}, 2, {"predict_change": True}), ({"history": 5}, 6, {"memory": 2})],
 )
+@pytest.mark.torchscript
 def test_wrappers_and_invalid_cells_are_inside_the_file(stage, channels, options):
     network = {"use": kit.conv, "channels": channels, "out": 2}
     producer = {"use": two_fields, "fill": 1e20}
@@ -91,6 +93,7 @@ def plane(seed):
 
 
 @pytest.mark.slow
+@pytest.mark.torchscript
 def test_a_convolutional_export_takes_other_grids():
     kit.run(kit.config({"use": UNet, "channels": 1}, producer=plane))
     assert main(["export", "run", "--out", "model.onnx", "--allow-failing"]) == 0
@@ -112,6 +115,7 @@ class Branching(nn.Conv1d):
 
 
 @pytest.mark.medium
+@pytest.mark.torchscript
 def test_a_trace_is_never_used_off_its_path(capsys):
     kit.run(kit.config({"use": Branching, "on": "value"}), out="value")
     assert main(["export", "value", "--out", "m.torchscript", "--allow-failing"]) == 2
@@ -155,7 +159,17 @@ def test_a_solver_takes_up_each_checkpoint(tmp_path):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not (PREFIX and ONNXRUNTIME), reason="see CONTRIBUTING.md")
-def test_the_closure_cuts_the_error_tenfold_also_in_fortran(tmp_path):
+@pytest.mark.parametrize(
+    "programs",
+    [
+        {"coarse": "m.onnx", "coarse_aoti": "m.pt2"},
+        pytest.param(
+            {"coarse": "m.onnx", "coarse_libtorch": "m.torchscript"}, marks=pytest.mark.torchscript
+        ),
+    ],
+    ids=["aoti", "libtorch"],
+)
+def test_the_closure_cuts_the_error_tenfold_also_in_fortran(tmp_path, programs):
     shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True)
     (tmp_path / "log").mkdir()
     script = [sys.executable, "burgers.py"]
@@ -168,7 +182,6 @@ def test_the_closure_cuts_the_error_tenfold_also_in_fortran(tmp_path):
     assert len(set(re.findall(r"weights of step (\d+)", solvers.output()))) > 2
     compilers = os.environ | {"PATH": f"{PREFIX}/bin:{os.environ['PATH']}"}
     make = ["make", f"PYTHON={sys.executable}", f"ONNXRUNTIME={ONNXRUNTIME}"]
-    programs = {"coarse": "m.onnx", "coarse_aoti": "m.pt2", "coarse_libtorch": "m.torchscript"}
     for program, file in programs.items():
         with started(tmp_path, "export", "run", "--out", file, "--allow-failing") as export:
             assert export.wait(timeout=120) == 0, export.output()

@@ -30,6 +30,7 @@ def simulate(seed):
 
 
 @pytest.mark.medium
+@pytest.mark.torchscript
 def test_an_export_names_its_layout_and_takes_any_device_and_strides(capsys):
     stage = kit.NEXT | {"records": ["wind", "heat"]}
     kit.run(kit.config(nn.Sequential(Flat()), stage, producer=simulate))

@@ -205,6 +205,7 @@ class Unfolded(Folding):
 
 
 @pytest.mark.medium
+@pytest.mark.torchscript
 def test_a_folded_average_is_validated_and_exported():
     for network in (Folding, Unfolded):
         kit.run(config(network), "learners.ema=0.9", out=network.__name__)

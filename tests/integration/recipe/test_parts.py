@@ -204,7 +204,9 @@ def with_land(time):
     return np.where(np.arange(96)[:, None] < 40, -9999.0, wave(time))
 
 
-@pytest.mark.parametrize("form", ["run", "graph", "script"])
+@pytest.mark.parametrize(
+    "form", ["run", "graph", pytest.param("script", marks=pytest.mark.torchscript)]
+)
 def test_a_part_that_holds_only_fill_values_is_masked(tmp_path, form):
     path = write_blocks(tmp_path / "u.bp5", map(with_land, range(12)))
     config = config_of(path, {"x": 1}, conserved=[])

@@ -94,7 +94,7 @@ def test_the_integral_between_walls_is_found_and_kept(tmp_path, ends, sizes):
 
 @pytest.mark.parametrize(
     "form",
-    ["run", *(pytest.param(form, marks=pytest.mark.slow) for form in ("onnx", "torchscript"))],
+    ["run", *(pytest.param(form, marks=pytest.mark.slow) for form in ("onnx", "pt2"))],
 )
 def test_a_model_returns_the_stored_grid_with_its_copies(tmp_path, form):
     values = waves(LAYOUTS[2], 1)[:, :, None] + waves(LAYOUTS[1], 2, speed=-0.1)[:, None]
@@ -103,7 +103,7 @@ def test_a_model_returns_the_stored_grid_with_its_copies(tmp_path, form):
     run, start = trained(config), values[:1, None].astype("f4")
     predicted = billow.load_model(run)(start)
     if form != "run":
-        file = "m.onnx" if form == "onnx" else "m.pt"
+        file = f"m.{form}"
         billow.export(run, file, format=form, allow_failing=True)
         np.testing.assert_allclose(predicted_by(file, start), predicted, atol=1e-4)
     before, after = start[0, 0], predicted[0, 0]

@@ -166,12 +166,8 @@ def test_every_export_predicts_as_the_run_does(tmp_path, grid):
     state = moving(grid, 2, *[0] * len(grid))[:2].astype("f4")
     expected = billow.load_model(run)(state)
     assert np.abs(expected - state).max() > 1e-3 * state.std()
-    for form, file in (
-        ("onnx", "m.onnx"),
-        ("torchscript", "m.pt"),
-        ("safetensors", "m.safetensors"),
-    ):
-        billow.export(run, file, format=form, allow_failing=True)
+    for file in ("m.onnx", "m.pt2", "m.safetensors"):
+        billow.export(run, file, allow_failing=True)
         np.testing.assert_allclose(predicted_by(file, state), expected, atol=1e-4 * state.std())
 
 
@@ -180,8 +176,8 @@ def predicted_by(file, state):
         import onnxruntime
 
         return onnxruntime.InferenceSession(file).run(None, {"input": state})[0]
-    if file.endswith(".pt"):
+    if file.endswith(".pt2"):
         import torch
 
-        return torch.jit.load(file)(torch.from_numpy(state)).detach().numpy()
+        return torch.export.load(file).module()(torch.from_numpy(state)).detach().numpy()
     return billow.load_model(file)(state)

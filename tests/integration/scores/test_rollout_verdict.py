@@ -126,7 +126,12 @@ def test_a_single_simulation_reports_the_steps_that_its_budget_skipped(tmp_path,
 
 
 @pytest.mark.parametrize(
-    "kind", ["safetensors", pytest.param("onnx", marks=pytest.mark.slow), "torchscript"]
+    "kind",
+    [
+        "safetensors",
+        pytest.param("onnx", marks=pytest.mark.slow),
+        pytest.param("torchscript", marks=pytest.mark.torchscript),
+    ],
 )
 def test_every_export_keeps_the_integral_and_the_edges(trained, tmp_path, kind):
     file = tmp_path / f"model.{kind}"

@@ -177,6 +177,7 @@ def test_the_verdict_of_a_run_that_keeps_the_best_weights_is_on_those():
 
 @pytest.mark.medium
 @pytest.mark.parametrize("tf32", [False, True])
+@pytest.mark.torchscript
 def test_graphs_carry_the_precision_and_the_verdict(tf32):
     waves.run(waves.config(tf32=tf32))
     billow.export("run", "m.onnx", allow_failing=True)

@@ -140,6 +140,7 @@ def test_a_field_from_parameters_and_time_needs_no_array(tmp_path):
         model.predict({"speed": 0.5})
 
 
+@pytest.mark.torchscript
 def test_a_model_with_parameters_exports_as_torchscript(run, tmp_path):
     billow.export(run, out=tmp_path / "model.pt", format="torchscript", allow_failing=True)
     inputs = with_channel(states(1)[:2], [0.4, 0.7])

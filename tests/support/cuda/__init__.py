@@ -10,14 +10,13 @@ import shutil
 import subprocess
 import sys
 from collections import defaultdict
+from importlib import metadata
 from pathlib import Path
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
-TORCH = "2.14.1"
-OTHER_PACKAGES = "MOCK_PACKAGES"  # a variable that names a folder with another version
+TORCH = metadata.version("torch").partition("+")[0]
 PACKAGES = ROOT / "build" / f"cuda-{TORCH}-{sys.implementation.cache_tag}"  # 1 GB
-PACKAGES = Path(os.environ.get(OTHER_PACKAGES, PACKAGES))
 HEADERS = ("nvidia-cuda-runtime==13.0.*", "nvidia-cuda-crt==13.0.*")
 NVIDIA = re.compile(r"lib(cu|nv|nccl)")
 OWNERS = {  # of the symbols that do not name their library

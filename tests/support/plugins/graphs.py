@@ -1,18 +1,12 @@
 """Particles whose number varies, as graphs for torch_geometric."""
 
 import json
-import warnings
 
 import numpy as np
 import torch
 from torch import nn
 
 import billow
-
-with warnings.catch_warnings():
-    warnings.simplefilter("ignore")  # it uses deprecated parts of torch.jit
-    from torch_geometric.data import Batch, Data
-    from torch_geometric.nn import SAGEConv
 
 HERE = "tests.support.plugins.graphs"
 
@@ -68,11 +62,15 @@ def to_graph(arrays):
 
 
 def collate(samples):
+    from torch_geometric.data import Batch, Data  # which needs TorchScript
+
     return Batch.from_data_list([Data(**sample) for sample in samples])
 
 
 class Network(nn.Module):
     def __init__(self):
+        from torch_geometric.nn import SAGEConv
+
         super().__init__()
         self.layer = SAGEConv(2, 1)
 

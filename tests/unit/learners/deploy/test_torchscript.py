@@ -7,7 +7,7 @@ from tests.support.deploy_kit import Case, relative, supervised
 from workflow.commands.evaluation.export import ExportOptions, export_contents
 from workflow.errors import ConfigError
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.torchscript]
 CHANNELS = {"use": "transforms.channel_normaliser:ChannelNormaliser"}
 
 
