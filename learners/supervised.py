@@ -72,7 +72,7 @@ class Supervised:
 
     Invalid cells are 0 in the inputs and are left out of the loss, as is the rim of a patch. For a
     sample of several steps (`NextStep.unroll`), the network is fed its own output, and the loss is
-    the mean over the steps. A local network predicts a large grid in tiles.
+    the mean over the steps. A local network predicts a large grid in pieces.
 
     Attributes:
         network: A module class, or a function that returns a module, with its arguments. A

@@ -94,7 +94,7 @@ def check_without_credentials(arrays: Mapping[str, Array], about: Mapping[str, A
         raise ConfigError(
             f"An export holds no password or token, but the model needs one of its arguments: "
             f"with {public['model']}, {problem}. Let its code read the value from an environment "
-            "variable if it gets '***', or export to ONNX or TorchScript."
+            "variable if it gets '***', or export to ONNX or .pt2."
         )
 
 

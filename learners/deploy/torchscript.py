@@ -60,9 +60,9 @@ def require_torchscript() -> None:
     """Raise ConfigError if this PyTorch has no TorchScript."""
     if not all(hasattr(_jit, name) for name in ("trace", "script", "save", "load")):
         raise ConfigError(
-            f"PyTorch {torch.__version__} has no TorchScript. Export with --format onnx, which a "
-            "compiled solver loads through onnxruntime's C interface. For TorchScript, export with "
-            "PyTorch 2.15 or earlier."
+            f"PyTorch {torch.__version__} has no TorchScript. A compiled solver can load "
+            "--format pt2 through AOTInductor, and --format onnx through onnxruntime. For "
+            "TorchScript, export with PyTorch 2.15 or earlier."
         )
 
 

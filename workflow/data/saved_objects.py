@@ -204,7 +204,7 @@ def _read(use: str, where: str) -> Any:
         raise ConfigError(
             f"{where}: {label} was given to Billow as a Python object, and its copy {file} cannot "
             f"be read ({e.strerror}). Use the account and the Python version of that run, or copy "
-            "the file here. A TorchScript or ONNX export needs no such file."
+            "the file here. A .pt2 or ONNX export needs no such file."
         ) from e
     if _digest(content) != file.stem:
         raise ConfigError(f"{where}: {file}, the saved copy of {label}, is damaged.")

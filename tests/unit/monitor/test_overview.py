@@ -26,7 +26,7 @@ SUMMARY = r"""{
     "ledger": {"produced": 0, "reasons": {}}, "loss_first": null, "loss_last": null, "samples": 9,
     "training_steps": 7, "first_step_s": 1, "wall_s": 2, "bytes": {}, "partners": {}, "restarts": 0,
     "weights_digest": null, "weights_agree": null, "learners_alive": 0, "updates_skipped": 0,
-    "suspects": {}, "recording": []
+    "suspects": {}, "recording": [], "kind": "ValueError"
 }"""
 
 

@@ -120,8 +120,8 @@ def export(place: Path, out: Path, options: ExportOptions) -> ExportReport:
     if Path(out).suffix.lower() in PICKLES and options.format not in ("pt2", "torchscript"):
         log.warning(
             "%s will have the format %s, which torch.load cannot read. For a file that "
-            "torch.jit.load and libtorch read, add %s.",
-            *(out, options.format, spelled("--format torchscript")),
+            "needs only PyTorch, use the suffix .pt2.",
+            *(out, options.format),
         )
     from learners.inference.trust import guarding_run
 
