@@ -10,13 +10,15 @@ Other processes connect only to Billow's own producers, which admit them at once
 
 from __future__ import annotations
 
+import atexit
 import os
 import re
 import socket
 import sys
 from collections.abc import Iterator
 from concurrent import interpreters
-from contextlib import closing, contextmanager, suppress
+from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 from workflow.errors import ConfigError
@@ -76,17 +78,24 @@ def _guard(address: str | None, messages: int, port: int | None) -> Iterator[Non
         sockets.confine_listeners(earlier, address)
         return
     ours, theirs = socket.socketpair()
-    with ours, theirs, closing(interpreters.create()) as interpreter:
-        search_path = [folder for folder in sys.path if isinstance(folder, str)]
-        interpreter.exec(f"import sys; sys.path[:] = {search_path!r}; import {sockets.__name__}")
+    with ours, theirs:
         arguments = theirs.fileno(), address, messages, MISMATCH, port
-        thread = interpreter.call_in_thread(sockets.guard, *arguments)
+        thread = _second_interpreter().call_in_thread(sockets.guard, *arguments)
         try:
             ours.recv(1)
             yield
         finally:
             ours.send(b"!")
             thread.join()
+
+
+@cache  # a helper reads many members of an ensemble
+def _second_interpreter() -> interpreters.Interpreter:
+    interpreter = interpreters.create()
+    atexit.register(interpreter.close)
+    search_path = [folder for folder in sys.path if isinstance(folder, str)]
+    interpreter.exec(f"import sys; sys.path[:] = {search_path!r}; import {sockets.__name__}")
+    return interpreter
 
 
 def _explained(path: Path | str, printed: bytes) -> ConfigError | None:
