@@ -55,6 +55,10 @@ def capture(
         program = function.export(any_grid)
         for node in program.graph.nodes:
             node.meta.pop("stack_trace", None)  # it has local paths
+        for name, constant in program.constants.items():
+            if isinstance(constant, Tensor) and not constant.numel():
+                # NumPy gives an empty array strides of zero, which PyTorch cannot save.
+                program.constants[name] = constant.new_empty(constant.shape)
         return Program(program, _shapes_of(program, function.inputs), outputs)
 
     try:

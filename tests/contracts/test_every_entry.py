@@ -61,13 +61,25 @@ def in_onnxruntime(inputs):
     return session.run(None, {n: inputs[n].astype(t) for n, t in types.items()})[0]
 
 
-@pytest.mark.torchscript
+def program():
+    loaded = torch.export.load(billow.export("run", "m.pt2", allow_failing=True))
+    examples, _ = loaded.example_inputs
+    return lambda *given: loaded.module()(*map(torch.Tensor.type_as, given, examples))
+
+
+@pytest.mark.parametrize(
+    "exported",
+    [
+        pytest.param(program, marks=pytest.mark.slow),
+        pytest.param(kit.torchscript, marks=pytest.mark.torchscript),
+    ],
+)
 @pytest.mark.parametrize("name", KINDS)
-def test_torchscript_agrees(tmp_path, monkeypatch, name):
+def test_the_formats_of_pytorch_agree(tmp_path, monkeypatch, name, exported):
     monkeypatch.chdir(tmp_path)
     inputs, parameters = inputs_of(name), KINDS[name].parameters
     expected = entries.train(name, "run").predict(inputs, parameters=parameters)["target"]
-    found = kit.torchscript()(*map(torch.tensor, with_parameters(inputs, parameters).values()))
+    found = exported()(*map(torch.tensor, with_parameters(inputs, parameters).values())).detach()
     np.testing.assert_allclose(found, expected, rtol=0, atol=1e-3 * np.nanstd(expected))
 
 

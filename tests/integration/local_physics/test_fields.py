@@ -62,6 +62,7 @@ def test_a_rollout_keeps_everything(study):
     [
         ("safetensors", "safetensors"),
         ("onnx", "onnx"),
+        pytest.param("pt2", "pt2", marks=pytest.mark.medium),
         pytest.param("torchscript", "pt", marks=pytest.mark.torchscript),
     ],
 )
@@ -71,6 +72,8 @@ def test_every_export_has_the_scaling_and_the_constraints(study, kind, suffix):
     states = STATES.astype(np.float32)
     if suffix == "pt":
         later = torch.jit.load("model.pt")(torch.tensor(states)).detach().numpy()
+    elif suffix == "pt2":
+        later = torch.export.load("model.pt2").module()(torch.tensor(states)).detach().numpy()
     else:
         later = billow.load_model(f"model.{suffix}")(states)
     np.testing.assert_allclose(later, model(states), rtol=2e-3, atol=1e-6)

@@ -4,6 +4,7 @@ import threading
 
 import numpy as np
 import pytest
+import torch
 import yaml
 
 import billow
@@ -47,6 +48,19 @@ def test_a_table_gives_a_model_of_its_step(capsys):
     wanted = np.mean([np.sqrt(np.mean(error**2)) for error in errors]) * 4
     found = results["channels"]["Y/x"]["model"] * (float(own["high"]) - float(own["low"]))
     assert found == pytest.approx(wanted, rel=1e-3)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")  # of PyTorch's compiler
+def test_a_compiled_program_gives_the_step_of_any_number_of_rows(capsys):
+    kit.init(f"{kit.__name__}:table", capsys)
+    model = billow.load_model(billow.run("study.yaml", *kit.SHORT, out="run", inline=True))
+    program = torch.export.load(billow.export("run", "m.pt2", allow_failing=True))
+    package = torch._inductor.aoti_compile_and_package(program, package_path="compiled.pt2")
+    compiled = torch._inductor.aoti_load_package(package)
+    for rows in (1, 2, 50):
+        states = np.tile(model.examples["input"][:1], 50)[..., :rows].copy()
+        np.testing.assert_allclose(compiled(torch.tensor(states)), model(states), rtol=2e-3)
 
 
 def test_a_table_that_breaks_a_sum_ends_the_run(capsys):
