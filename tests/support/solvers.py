@@ -82,9 +82,9 @@ def start_in(folder, name, *arguments, **options):
     return started(folder / name, *arguments, cwd=folder, **options)
 
 
-def start_writer(folder, stream="state.sst"):
+def start_writer(folder, stream="state.sst", **how):
     script = WRITER.replace("state.sst", stream)
-    return start_in(folder, "solver", command=[sys.executable, "-c", script])
+    return start_in(folder, "solver", command=[sys.executable, "-c", script], **how)
 
 
 def paced_example(source: Path) -> str:

@@ -36,6 +36,10 @@ def refuse(*_):
     raise OSError(errno.ENOSYS, "Function not implemented")
 fcntl.lockf = fcntl.flock = refuse
 """
+NEVER_IDLE = """
+from workflow.streams.writers import gathering
+gathering.IDLE_S = 3600.0
+"""
 SLOW_BROADCAST = """
 int MPI_Bcast(void *data, int count, MPI_Datatype type, int root, MPI_Comm ranks) {
   usleep(250000);
@@ -52,6 +56,12 @@ class Solver:
     start: Callable
     result: str
     run: Path
+
+    def start_busy(self, folder):
+        """Admit readers only at outputs. A Writer otherwise does so too soon to see them wait."""
+        if not self.is_writer:
+            return self.start(folder)
+        return start_writer(folder, env=starting_with(NEVER_IDLE, folder / "busy"))
 
     def assert_finishes(self, process, folder):
         assert process.wait(60) == 0, process.output()
@@ -139,7 +149,8 @@ def check_cell(solver, ending, moment, folder, *options):
     hold = folder / f"hold-{HELD_AT[moment]}"
     hold.touch()
     (folder / "slow").touch()
-    with solver.start(folder) as process:
+    start = solver.start_busy if moment == "during admission" else solver.start
+    with start(folder) as process:
         if moment == "during admission":
             pass_the_rendezvous(folder, process)
         with resume(solver, folder, *options) as run:
@@ -222,7 +233,7 @@ def test_admission_outlasts_every_timeout_and_is_shown(solver, tmp_path):
     (tmp_path / "hold-2").touch()
     write_config(tmp_path)
     short = [f"source.stream.{name}_timeout_s=1" for name in ("open", "idle", "lost")]
-    with solver.start(tmp_path) as process:
+    with solver.start_busy(tmp_path) as process:
         pass_the_rendezvous(tmp_path, process)
         with start_in(
             tmp_path, "billow", "run", "run.yaml", "--inline", "--out=run", *short
@@ -257,7 +268,7 @@ def test_a_run_without_locks_warns_and_leaves_no_request(solver, tmp_path):
     (tmp_path / "hold-2").touch()
     write_config(tmp_path)
     in_job = without_locks(tmp_path) | {"PBS_JOBID": "7"}
-    with solver.start(tmp_path) as process:
+    with solver.start_busy(tmp_path) as process:
         pass_the_rendezvous(tmp_path, process)
         with resume(solver, tmp_path, "--inline", env=in_job) as run:
             wait_until(lambda: "Waiting for that output" in run.output(), run)
@@ -270,11 +281,16 @@ def test_a_run_without_locks_warns_and_leaves_no_request(solver, tmp_path):
 
 def without_locks(folder):
     """Return an environment in which locks fail, as on Lustre with `noflock`."""
-    (folder / "site").mkdir()
-    (folder / "site/sitecustomize.py").write_text(NO_LOCKS)
+    return starting_with(NO_LOCKS, folder / "site")
+
+
+def starting_with(code, folder):
+    """Return an environment in which every Python process first runs this code."""
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(code)
     environment = python_environment()
     return environment | {
-        "PYTHONPATH": f"{folder / 'site'}:{environment['PYTHONPATH']}",
+        "PYTHONPATH": f"{folder}:{environment['PYTHONPATH']}",
         "PYTHONNOUSERSITE": "1",  # makes it a new interpreter, which imports that file
     }
 

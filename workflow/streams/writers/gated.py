@@ -17,7 +17,7 @@ JOIN_S = 5.0  # for readers to connect once the gate is open
 
 
 class GatedWriter(AdiosWriter):
-    """An SST writer that admits readers only at an output; see `workflow.streams.sst.gate`.
+    """An SST writer that chooses when it admits readers; see `workflow.streams.sst.gate`.
 
     An empty step admits them before the output. Another program's reader would not understand such
     a step, so while one is connected, the output itself admits them, and they miss it.
