@@ -1,9 +1,9 @@
 """Learners whose optimizers round differently are refused before they train, and never blamed."""
 
-import os
 import re
 from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -18,6 +18,7 @@ from tests.support.plugins import bad_samples
 from tests.support.robust import config, events
 from workflow.data.plugins import Call
 from workflow.errors import NodeLost
+from workflow.runtime.ray_executor import RayExecutor
 
 SOAP = "learners.optimizer={use: 'learners.optimizers:Soap', lr: 0.01}"
 ADAM = "learners.optimizer={use: 'learners.optimizers:Adam', lr: 0.01}"
@@ -29,28 +30,38 @@ needs_avx512 = pytest.mark.skipif(
 )
 
 
-class OneOlder(TorchLearner):
-    def __init__(self, *, name, **options):
-        if name == "learner-1":
-            os.environ["MKL_ENABLE_INSTRUCTIONS"] = "AVX2"
-        super().__init__(name=name, **options)
+@pytest.fixture
+def variables_of_learners(monkeypatch):
+    """MKL reads its variables while PyTorch is imported, so each actor must start with them."""
+    variables, start = {"learner-0": {}, "learner-1": {}}, RayExecutor.start
 
+    def start_with_variables(self, name, *arguments, **placement):
+        def options(**given):
+            return actor_class.options(**given | {"runtime_env": {"env_vars": variables[name]}})
 
-class OneOlderAsAdvised(OneOlder):
-    def __init__(self, **options):
-        os.environ["MKL_CBWR"] = "AVX2"
-        super().__init__(**options)
+        actor_class = self._actor_class
+        with monkeypatch.context() as patch:
+            if name in variables:
+                patch.setattr(self, "_actor_class", SimpleNamespace(options=options))
+            return start(self, name, *arguments, **placement)
+
+    monkeypatch.setattr(RayExecutor, "start", start_with_variables)
+    return variables
 
 
 @needs_avx512
 @pytest.mark.slow
 @pytest.mark.usefixtures("ray_session")
-def test_soap_is_refused_on_two_kinds_of_processor_until_the_advice_is_followed(tmp_path):
+def test_soap_is_refused_on_two_kinds_of_processor_until_the_advice_is_followed(
+    tmp_path, variables_of_learners
+):
+    variables_of_learners["learner-1"]["MKL_ENABLE_INSTRUCTIONS"] = "AVX2"
     with pytest.raises(billow.RunFailed, match=r"Soap rounds differently.*MKL_CBWR=AVX2"):
-        billow.run(config(2), SOAP, f"learners.use={__name__}:OneOlder", out=tmp_path / "refused")
+        billow.run(config(2), SOAP, out=tmp_path / "refused")
     assert not events(billow.load_run(tmp_path / "refused"), "reduce/update")
-    advised = f"learners.use={__name__}:OneOlderAsAdvised"
-    summary = billow.run(config(2), SOAP, advised, out=tmp_path / "run").summary
+    for variables in variables_of_learners.values():
+        variables["MKL_CBWR"] = "AVX2"
+    summary = billow.run(config(2), SOAP, out=tmp_path / "run").summary
     assert (summary["training_steps"], summary["restarts"], summary["suspects"]) == (6, 0, {})
 
 
