@@ -15,6 +15,7 @@ import billow
 from tests.combinations.features import CHECKPOINT_EVERY, Features, config_of, draw, write
 from tests.combinations.reference import SPEED, Reference, assert_close, vrmse
 from tests.combinations.user_code import StoppingAdam
+from tests.integration.pytorch.kit import program
 from tests.support.checkout import commit_number
 from workflow.commands.cli.app import main
 from workflow.monitor.run_data import RunData
@@ -159,8 +160,7 @@ def check_exports(trial, reference, tolerance, folder):
     exported = load(billow.export(trial.run, folder / "model.safetensors", allow_failing=True))
     assert_close(exported.predict(batch)["target"], trial.model().predict(batch)["target"], 1e-12)
     if trial.features.stop_fraction < 0.25:  # three seeds in ten, as tracing is slow
-        file = billow.export(trial.run, folder / "model.pt2", allow_failing=True)
-        found = torch.export.load(file).module()(*map(torch.tensor, batch.values())).detach()
+        found = program(trial.run, folder / "model.pt2")(*map(torch.tensor, batch.values()))
         assert_close(found, reference.predict(reference.inputs), tolerance)
 
 

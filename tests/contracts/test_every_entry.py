@@ -61,16 +61,10 @@ def in_onnxruntime(inputs):
     return session.run(None, {n: inputs[n].astype(t) for n, t in types.items()})[0]
 
 
-def program():
-    loaded = torch.export.load(billow.export("run", "m.pt2", allow_failing=True))
-    examples, _ = loaded.example_inputs
-    return lambda *given: loaded.module()(*map(torch.Tensor.type_as, given, examples))
-
-
 @pytest.mark.parametrize(
     "exported",
     [
-        pytest.param(program, marks=pytest.mark.slow),
+        pytest.param(kit.program, marks=pytest.mark.slow),
         pytest.param(kit.torchscript, marks=pytest.mark.torchscript),
     ],
 )

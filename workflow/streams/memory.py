@@ -223,7 +223,8 @@ class MemoryReader:
             ended = None if self._stream.waiting() else self._stream.ending
             self._state = ended or StreamState.RUNNING
             return None
-        self._held = self._open(self._queue.popleft(), self._released)
+        layout = self._queue.popleft()
+        self._held = self._open(layout, self._released, layout.hosts)
         self._stats["position"] = float(self._stream.delivered - len(self._queue))
         self._stats["iterations"] += 1
         self._stats["last_iteration"] = float(self._held.iteration)

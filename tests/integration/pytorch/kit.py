@@ -54,6 +54,13 @@ def load(path="run"):
     return billow.load_model(path, trust=("tests", "__main__"))
 
 
+def program(source="run", file="model.pt2"):
+    """Return a .pt2 export as a function, which converts tensors to the types that it takes."""
+    loaded = torch.export.load(billow.export(source, file, allow_failing=True))
+    examples, _ = loaded.example_inputs
+    return lambda *given: loaded.module()(*map(torch.Tensor.type_as, given, examples)).detach()
+
+
 def torchscript(source="run", file="model.pt"):
     assert (
         main(["export", source, "--format", "torchscript", "--out", file, "--allow-failing"]) == 0

@@ -102,8 +102,7 @@ def test_any_array_predicts_any_other(given, wanted, source, request):
     with adios2.Stream("predictions.bp5", "r") as stream:
         inferred = [stream.read("prediction/target") for _ in stream.steps()]
     assert np.reshape(inferred, y.shape) == pytest.approx(model(x), rel=1e-4, abs=1e-4)
-    program = torch.export.load(billow.export("run", "m.pt2", allow_failing=True)).module()
-    assert program(torch.tensor(x)).detach().numpy() == pytest.approx(model(x), rel=1e-4, abs=1e-4)
+    assert kit.program()(torch.tensor(x)).numpy() == pytest.approx(model(x), rel=1e-4, abs=1e-4)
     if wanted != "single":  # which has no variance, and gets the loss
         grid = tuple(range(2, y.ndim))
         vrmse = np.sqrt(np.square(model(x) - y).mean(grid) / y.var(grid)).mean()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from workflow.data.arrays.stored import LARGE_BYTES
 from workflow.streams.openpmd.iteration import Iteration, open_layout
@@ -19,17 +19,24 @@ class LayoutOpener:
         self._warnings = StreamWarnings(stream)
         self._parsed: tuple[object, Iteration] | None = None  # with its form; it keeps its arrays
 
-    def __call__(self, layout: Layout, on_release: Callable[[], None] = lambda: None) -> Iteration:
+    def __call__(
+        self,
+        layout: Layout,
+        on_release: Callable[[], None] = lambda: None,
+        hosts: Sequence[str | None] = (),
+    ) -> Iteration:
         places = [
             (name, array.dtype, array.shape, [(start, one.shape) for start, one in array.blocks])
             for name, array in layout.variables.items()
         ]
-        form = (layout.static, places)
+        form = (layout.static, places, hosts)
         if self._parsed is not None and self._parsed[0] == form:
             arrival = self._parsed[1].repeated(LayoutStep(layout), layout.iteration, on_release)
             arrival.read_stamp()
             return arrival
-        arrival = open_layout(layout, self._stream, self._warnings, on_release=on_release)
+        arrival = open_layout(
+            layout, self._stream, self._warnings, hosts=hosts, on_release=on_release
+        )
         may_repeat = layout.static is not None and not arrival.contents.species()
         self._parsed = (form, arrival) if may_repeat and arrival.size() < LARGE_BYTES else None
         return arrival
