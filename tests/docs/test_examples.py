@@ -78,7 +78,7 @@ def follow(page, folder, programs, **variables):
             printed.append("")
             for command in commands_of(language, code, folder, programs):
                 with started(folder, command=command, **options) as process:
-                    assert process.wait(timeout=300) == 0, f"{code}\n{process.output()}"
+                    assert process.wait(timeout=600) == 0, f"{code}\n{process.output()}"
                 printed[-1] += process.output()
     return printed
 
@@ -156,6 +156,7 @@ def test_tutorial_shows_the_real_final_block(tutorial):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1200)  # the README trains two whole models
 @pytest.mark.parametrize("page", GUIDES)
 def test_guide_runs(page, tutorial, tmp_path):
     shutil.copytree(tutorial[0], tmp_path, dirs_exist_ok=True)

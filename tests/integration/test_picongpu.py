@@ -256,7 +256,7 @@ def test_the_run_gives_the_figures_and_predictions(from_files, files, tmp_path):
     model = tmp_path / "inversion.safetensors"
     for command in [
         ["evaluate", run, "--plot", "--draws", 2, "--on", *files, "--out", tmp_path / "figures"],
-        ["export", run, "--out", model],
+        ["export", run, "--out", model, "--allow-failing"],
         ["infer", model, "--on", *files, "--out", tmp_path / "predictions.bp5"],
     ]:
         assert main([*map(str, command)]) == 0

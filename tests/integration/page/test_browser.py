@@ -65,7 +65,7 @@ def test_a_field_run_shows_its_own_panels(tab, tmp_path):
         "transforms": {
             "chain": [{"use": "transforms.fields:NextStep", "records": [RECORD], "unroll": 3}]
         },
-        "validation": {"keep_best": True},
+        "validation": {"keep_best": True, "last": 4},
         "replay": {"batches_per_sample": 20},
         "learners": {
             "count": 1,

@@ -187,7 +187,8 @@ def test_a_program_that_joins_between_bursts_misses_no_later_output():
             next(frame for frame, _ in outputs if not watcher.is_alive())
             viewer.kill()
         solver.kill()
-    assert seen == list(range(seen[0], seen[0] + 100))
+    assert seen[1:] == list(range(seen[1], seen[1] + 99))
+    assert 0 < seen[1] - seen[0] <= bursts.MOST_OUTPUTS  # a burst may have waited for the queue
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.01])

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from workflow.commands.jobs import gpu_shares, slots
-from workflow.commands.jobs.job import CONFIG, EXIT_CODE
+from workflow.commands.jobs.job import CODE, CONFIG, EXIT_CODE
 from workflow.commands.jobs.slurm import SCRIPT, SlurmJob
 from workflow.commands.jobs.slurm_commands import cpus_per_node
 from workflow.config.template import TEMPLATE
@@ -100,6 +100,7 @@ sys.exit(job_main.main())
 def test_a_requeue_that_ends_scontrol_has_not_failed(fake, tmp_path, scontrol, code):
     (tmp_path / "job").mkdir()
     (tmp_path / CONFIG).write_text(TEMPLATE)
+    (tmp_path / CODE).write_text('{"version": 1, "files": {}}')
     fake("squeue", f"echo '7|RUNNING|n1|1:00|{tmp_path / SCRIPT}'")
     fake("scontrol", scontrol)
     assert subprocess.run([sys.executable, "-c", WARNED_JOB, tmp_path]).returncode == code
