@@ -47,10 +47,11 @@ def deterministic_torch(threads: int, *, strict: bool = False) -> Iterator[None]
     The settings are restored because actors share a process in inline runs. Only if `strict` do
     the GPU's attention kernels comply, and an operation that cannot comply raises.
     """
-    mode = torch.get_deterministic_debug_mode()
-    # Digests catch any remaining nondeterminism. `use_deterministic_algorithms` is avoided because
-    # it imports torch's compiler.
-    torch.set_deterministic_debug_mode("error" if strict else "warn")
+    was_enabled = torch.are_deterministic_algorithms_enabled()
+    only_warned = torch.is_deterministic_algorithms_warn_only_enabled()
+    # Digests catch any remaining nondeterminism. The public setters import torch's compiler, which
+    # takes seconds.
+    torch._C._set_deterministic_algorithms(True, warn_only=not strict)
     # That mode would also fill every new tensor with NaN, which costs a pass over its memory.
     options: Any = torch.utils.deterministic
     fills, options.fill_uninitialized_memory = options.fill_uninitialized_memory, False
@@ -61,7 +62,7 @@ def deterministic_torch(threads: int, *, strict: bool = False) -> Iterator[None]
     finally:
         _OWNS_SWITCHES.reset(token)
         options.fill_uninitialized_memory = fills
-        torch.set_deterministic_debug_mode(mode)
+        torch._C._set_deterministic_algorithms(was_enabled, warn_only=only_warned)
 
 
 def owns_switches() -> bool:

@@ -51,7 +51,9 @@ for plugin in Adam(lr=0.1), SGD(lr=0.1, momentum=0.9):
     (weight * weight).sum().backward()
     plugin.build({"weight": weight}).step()
 from learners.components.soap import Soap
-Soap([weight]).step()
+from learners.runtime.environment import deterministic_torch
+with deterministic_torch(1):
+    Soap([weight]).step()
 sys.exit("torch._dynamo" in sys.modules)
 """
     subprocess.run([sys.executable, "-c", code], check=True)
