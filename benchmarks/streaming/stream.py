@@ -64,7 +64,7 @@ def _sweep(sizes: Sequence[float], rounds: int) -> list[dict[str, Any]]:
     ways: dict[str, Way] = {
         "Billow": billow,
         "bare SST loop": partial(two_ends, "put", "get", ()),
-        "openPMD-api loader": partial(two_ends, "produce", "load", ()),
+        "openPMD-api loader": partial(two_ends, "older", "load", ()),
         "BP5 file": through_file,
     }
     times = {name: {size: list[float]() for size in sizes} for name in ways}

@@ -4,7 +4,8 @@
 
     put, get    plain ADIOS2: an iteration's variables without attributes, over SST or through a BP5
                 file; the upper bound for anything built on ADIOS2
-    produce     Billow's writer, which `load` reads from
+    produce     Billow's writer
+    older       the same with the copy of ADIOS2 2.12, which `load` needs
     read        Billow's reader; with `placed`, it runs with its usual process environment
     load        a loader that follows openPMD-api's documentation: reads the training records in
                 full and samples them into a buffer
@@ -28,6 +29,8 @@ import numpy as np
 from benchmarks.streaming.stream_case import LEARNT, PARTICLES, Repeated
 from workflow import streams
 from workflow.data.types import Array, Frame, Hosting, StreamState
+from workflow.streams.sst.generations import OLDER, remedy
+from workflow.streams.sst.presence import adios_version
 
 SETTINGS = ("bp5", "selected", "prompt", "kept", "placed")
 MODULE = "benchmarks.streaming.stream_baselines"
@@ -97,6 +100,18 @@ def produce(path: str, megabytes: float, steps: int, settings: Sequence[str]) ->
             writer.put(frames)
 
 
+def older(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> None:
+    """Billow's writer, with an ADIOS2 that can talk to the one inside openPMD-api."""
+    _require_older()
+    command = [sys.executable, "-m", MODULE, "produce", *sys.argv[2:]]
+    os.execve(sys.executable, command, os.environ | {"PYTHONPATH": str(OLDER)})
+
+
+def _require_older() -> None:
+    if not OLDER.is_dir():
+        sys.exit(f"openPMD-api has an older ADIOS2. {remedy(adios_version())}")
+
+
 def read(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> None:
     """Billow's reader."""
     from workflow.streams.sst.tuning import TUNABLES, reader_environment
@@ -124,6 +139,7 @@ def load(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> No
     """A loader on openPMD-api."""
     import openpmd_api as io
 
+    _require_older()
     _wait_for(path)
     series = io.Series(f"{path}.sst", io.Access.read_linear)
     rng, buffer, ends = np.random.default_rng(1), deque[Array](maxlen=10), []
@@ -178,7 +194,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="benchmarks.streaming.stream_baselines", description=__doc__
     )
-    ways = {way.__name__: way for way in (put, get, produce, read, load)}
+    ways = {way.__name__: way for way in (put, get, produce, older, read, load)}
     parser.add_argument("way", choices=ways)
     parser.add_argument("path")
     parser.add_argument("megabytes", type=float)

@@ -28,7 +28,7 @@ HZ = 997  # looks a second of processor time
 WAYS = {
     "bare loop": ("put", "get"),
     "Billow": ("produce", "read"),
-    "openPMD-api": ("produce", "load"),
+    "openPMD-api": ("older", "load"),
 }
 KINDS = {  # of work, by words in the names of function or library; the first that fits counts
     "copying": ("memmove", "memcpy", "copy_to_iter", "copy_from_iter", "rep_movs"),

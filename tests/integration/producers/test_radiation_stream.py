@@ -51,10 +51,10 @@ def stream(request, tmp_path):
     """Engine, path, and the wait for the writer's end: stream(encoding)."""
     started = []
 
-    def start(encoding):
+    def start(encoding, env=None):
         path = tmp_path / ("out.bp5" if request.param == "bp5" else "out.sst")
         command = [sys.executable, "-c", WRITER, request.param, str(path), encoding]
-        started.append(subprocess.Popen(command, cwd=ROOT))
+        started.append(subprocess.Popen(command, cwd=ROOT, env=env))
         if request.param == "bp5":
             assert started[0].wait(kit.PATIENCE_S) == 0
         return request.param, path
@@ -102,11 +102,11 @@ def test_our_reader_gets_what_was_radiated_and_the_spectrum_is_made_of_it(stream
 
 @pytest.mark.parametrize("encoding", kit.ENCODINGS)
 def test_openpmd_api_reads_a_row_per_rank_and_the_detectors(stream, encoding):
-    engine, path = stream(encoding)
+    engine, path = stream(encoding, kit.with_older_adios())
     told = told_by_peer(path, sst=engine == "sst")
     wanted, units = made(), CONFIG.series().units
     assert list(told) == list(wanted)
-    for iteration, (_, _, said, _, _) in told.items():
+    for iteration, (_, _, said, _) in told.items():
         boxes = wanted[iteration]
         for axis in "xyz":
             name = f"Amplitude_distributed/{axis}"
