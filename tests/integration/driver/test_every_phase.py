@@ -105,6 +105,8 @@ def test_a_resume_reaches_the_planned_last_step(
         if source == "live":
             stack.enter_context(solver(grid, "gate" if phase == DURING else os.curdir))
             arguments.insert(1, "source.contact=wave.sst")
+            if phase == DURING:  # the budget could skip all steps up to the first checkpoint
+                arguments.insert(1, "replay.stall_budget=null")
         resume = strike(name, phase, *arguments)
         Path("gate").touch()
         assert main(resume) == 0
