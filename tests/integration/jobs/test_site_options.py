@@ -9,6 +9,7 @@ from tests.support.programs.job_steps import TASK
 from tests.support.slurm_site import Site, needs_slurm, wait_for
 from workflow.commands.jobs import job, slurm
 from workflow.commands.jobs.settings import load_settings
+from workflow.commands.jobs.submitted_code import record_code
 from workflow.config.loader import read_config
 
 NODES = """GresTypes=gpu
@@ -36,8 +37,10 @@ def run_job(site, folder, source="{contact: unused.sst}", **flags):
     if source != MEMBERS:
         flags["simulation"] = shlex.join(["bash", "-c", TASK, "task"])
     flags |= {"nodes": 2, "simulation_nodes": 1, "python": str(python)}
+    settings = load_settings(None, flags)
     job.write_job(folder, read_config(config))
-    (folder / job.SCRIPT).write_text(slurm.batch_script(load_settings(None, flags), folder, "job"))
+    record_code(folder, settings, read_config(config))
+    (folder / job.SCRIPT).write_text(slurm.batch_script(settings, folder, "job"))
     site.run("login", "sbatch", folder / job.SCRIPT)
     wait_for(lambda: not site.run("login", "squeue", "--noheader"), 0.2)
 
