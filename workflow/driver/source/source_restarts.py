@@ -18,7 +18,6 @@ from workflow.driver.source.sources import Source, final_state
 from workflow.errors import StreamBroken, StreamTimeout
 from workflow.ingest.scheduling import readers
 from workflow.ingest.scheduling.coordinator import IngestCoordinator
-from workflow.ingest.scheduling.reconcile import ArrivalOrder
 from workflow.runtime.waits import STALLED_S, with_start
 from workflow.state.events import LossCause
 from workflow.state.journal import Journal
@@ -79,7 +78,6 @@ class SourceSupervisor:
         self._logged_generation = 0  # the last whose loss was logged
         self._looks = Backoff(LOOK_S, LOOK_S)
         self._counted: Contact | None = None  # the last stream whose unsent outputs were counted
-        self._counted_in: ArrivalOrder | None = None  # the generation that has its count
         self._warned_of_stalls: set[str] = set()  # by the missing secondary streams
 
         # Values of time.monotonic:
@@ -425,14 +423,10 @@ class SourceSupervisor:
         path, contact = self._config.source.contact, self._ingest.contact
         if path is None or not self.source.live or contact is None or not self._ingest.over():
             return
-        order = self._ingest.in_flight.order
-        if contact == self._counted and self._counted_in is not None:
-            if self._counted_in.first or not order.first:
-                return
-            # The writer's death was seen before its first output, which the next generation got.
-            self._counted_in.ended_after(0)
-        self._counted, self._counted_in = contact, order
-        order.ended_after(StepRange(contact.path).outputs_given(contact.text))
+        if contact != self._counted:
+            self._counted = contact
+            given = StepRange(contact.path).outputs_given(contact.text)
+            self._ingest.in_flight.order.ended_after(given)
 
     def _train_meanwhile(self) -> None:
         """Continue training from the replay buffers while the producer is lost."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
@@ -96,7 +95,7 @@ class ReaderCalls:
 
     def leave_stream(self, reader: ReaderState) -> ConsequentLoss | None:
         """Discard a pending result from a lost stream, or return why the actor is lost too."""
-        if reader.call is None or reader.node.pid is None:  # idle, or being started
+        if reader.call is None or reader.is_calling("start"):
             return None
         if self._driver.dispatcher.silent_s(reader.call) > STUCK_S:
             return ConsequentLoss(f"it hung in '{reader.call.method}' when its stream was lost")
@@ -107,7 +106,7 @@ class ReaderCalls:
     def repeat_warnings(self, reader: ReaderState, warnings: Sequence[str]) -> None:
         """Repeat each warning of an actor once, because its own log does not reach the screen."""
         for warning in warnings:
-            if warning not in self._warned and reader.node.pid != os.getpid():
+            if warning not in self._warned and reader.node.pid is not None:  # unless it is inline
                 self._warned.add(warning)
                 log.warning("%s", warning)
 
