@@ -175,6 +175,39 @@ def test_a_failure_of_the_engine_costs_only_outputs(fault, monkeypatch, caplog):
             assert kit.wait_for(reader.poll, "an output").iteration == 3
 
 
+def test_an_engine_that_ignores_a_connected_reader_does_not_hold_the_solver(monkeypatch, caplog):
+    """A suspended helper stands in for the deadlock, which takes a race with a viewer."""
+    with ExitStack() as stack:
+        writer, reader = open_with_reader(stack)
+        writer.write(0, FIELD)
+        arrival = kit.wait_for(reader.poll, "an output")
+        psutil.Process(json.loads(Path("state.writer").read_text())["pid"]).suspend()
+        arrival.release()  # a message that the helper does not read
+        monkeypatch.setattr(simulation, "HUNG_S", 0.2)
+        for step in range(1, 10):
+            writer.write(step, FIELD)
+        assert "no longer answers its readers" in caplog.text
+
+
+def test_a_slow_reader_is_no_deadlock(monkeypatch, caplog):
+    def read_late():
+        time.sleep(1.5)
+        received.extend(iteration for iteration, *_ in kit.collect(reader))
+
+    received = []
+    monkeypatch.setattr(simulation, "HUNG_S", 0.1)
+    with ExitStack() as stack:
+        writer, reader = open_with_reader(stack)
+        reading = threading.Thread(target=read_late)
+        reading.start()
+        for step in range(10):
+            writer.write(step, {"T": np.zeros(2**20)})
+        writer.close()
+        reading.join()
+    assert received == list(range(10))
+    assert "broken" not in caplog.text
+
+
 def test_a_write_waits_for_the_helper_only_while_readers_come_or_go(monkeypatch):
     admissions = []
     admit = GatheringWriter.admit_readers

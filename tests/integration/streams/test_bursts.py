@@ -8,6 +8,7 @@ import threading
 import time
 from contextlib import closing
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -20,6 +21,7 @@ from workflow.data.types import StreamState
 from workflow.streams.openpmd import bursts
 from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.presence import contact_text
+from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import ExpectedRun, RunNotice, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.status import OVER
@@ -177,18 +179,27 @@ def test_another_program_gets_one_output_per_step():
     assert list(map(int, viewer.stdout.split())) == list(range(OUTPUTS))
 
 
-def test_a_program_that_joins_between_bursts_misses_no_later_output():
+@pytest.mark.parametrize("queue", ["full", "moving"])
+def test_a_program_that_joins_between_bursts_gets_every_output_from_then_on(queue):
+    def watch():
+        kit.wait_for(lambda: len(connections_to(contact)) == 2, "the viewer's connection")
+        written.append(StepRange("u.sst").outputs_given(contact))
+        later = (number for number in map(int, viewer.stdout) if number >= written[0])
+        seen.extend(islice(later, 100))
+
+    written, seen = [], []
     with start_solver(10**9) as solver, connect() as reader:
+        contact = contact_text(Path("u.sst"))
         outputs = outputs_of(reader)
         assert any(stats.get("following") for _, stats in outputs)
         with subprocess.Popen([sys.executable, "-c", VIEWER], stdout=subprocess.PIPE) as viewer:
-            seen = []
-            watcher = in_thread(lambda: seen.extend(int(next(viewer.stdout)) for _ in range(100)))
+            watcher = in_thread(watch)
+            if queue == "full":
+                kit.wait_for(lambda: written, "the viewer's connection")
             next(frame for frame, _ in outputs if not watcher.is_alive())
             viewer.kill()
         solver.kill()
-    assert seen[1:] == list(range(seen[1], seen[1] + 99))
-    assert 0 < seen[1] - seen[0] <= bursts.MOST_OUTPUTS  # a burst may have waited for the queue
+    assert seen == list(range(written[0], written[0] + 100))
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.01])
