@@ -156,6 +156,7 @@ def test_a_file_is_complete_also_for_a_reader_that_follows_it(program, tmp_path)
 LOSSES = {
     "once": ("step == 2 and kill_helper()", "wait", "ended"),
     "twice": ("step in (1, 3) and kill_helper()", "wait", "ended"),
+    "twice, unread": ("step in (0, 1) and kill_helper()", "wait", "ended"),
     "after the last output": (f"step == {OUTPUTS - 1} and kill_helper()", "wait", "ended"),
     "with the solver": (
         f"step == {OUTPUTS - 1} and (kill_helper(), os.kill(os.getpid(), 9))",

@@ -425,8 +425,7 @@ class SourceSupervisor:
             return
         if contact != self._counted:
             self._counted = contact
-            given = StepRange(contact.path).outputs_given(contact.text)
-            self._ingest.in_flight.order.ended_after(given)
+            self._ingest.count_unsent(contact)
 
     def _train_meanwhile(self) -> None:
         """Continue training from the replay buffers while the producer is lost."""

@@ -204,6 +204,11 @@ class IngestCoordinator:
             openings = StepRange(self.contact.path).openings()
             self.in_flight.order.count_since(openings, opening_of(self.contact.text))
 
+    def count_unsent(self, contact: Contact) -> None:
+        """Count the outputs that a `Writer` had been given when its stream ended."""
+        self._count_since_bookmark()  # it may not have listed its opening when it was found
+        self.in_flight.order.ended_after(StepRange(contact.path).outputs_given(contact.text))
+
     def contacts(self) -> dict[str, Contact | None]:
         """Return what a further reader needs, by secondary stream and "" for the main one."""
         main = self.contact and replace(self.contact, wanted=self._wanted())
