@@ -29,7 +29,7 @@ import numpy as np
 from benchmarks.streaming.stream_case import LEARNT, PARTICLES, Repeated
 from workflow import streams
 from workflow.data.types import Array, Frame, Hosting, StreamState
-from workflow.streams.sst.generations import OLDER, remedy
+from workflow.streams.sst.generations import OLDER, older_environment, remedy
 from workflow.streams.sst.presence import adios_version
 
 SETTINGS = ("bp5", "selected", "prompt", "kept", "placed")
@@ -104,7 +104,7 @@ def older(path: str, megabytes: float, steps: int, settings: Sequence[str]) -> N
     """Billow's writer, with an ADIOS2 that can talk to the one inside openPMD-api."""
     _require_older()
     command = [sys.executable, "-m", MODULE, "produce", *sys.argv[2:]]
-    os.execve(sys.executable, command, os.environ | {"PYTHONPATH": str(OLDER)})
+    os.execve(sys.executable, command, older_environment())
 
 
 def _require_older() -> None:

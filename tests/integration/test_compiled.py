@@ -12,13 +12,13 @@ import pytest
 
 import billow
 from tests.support.command_line import started, wait_until
-from tests.support.stream_kit import with_older_adios
 from workflow import streams
 from workflow.commands.cli.app import main
 from workflow.commands.suggestion.inventory import take_inventory
 from workflow.commands.suggestion.suggest import suggest_config
 from workflow.config.loader import load_config
 from workflow.data.tiles import tiled
+from workflow.streams.sst.generations import older_environment
 from workflow.streams.status import OVER
 
 PREFIX = os.environ.get("BILLOW_MPI_PREFIX", "")
@@ -97,7 +97,7 @@ def test_c_receives_the_forecasts_of_the_model(folder, run):
     words = ["infer", run.folder, "--on", folder / "state.sst", "--out", folder / "predictions.sst"]
     (folder / "logs").mkdir()
     with (
-        started(folder / "logs", *map(str, words), env=with_older_adios()) as infer,
+        started(folder / "logs", *map(str, words), env=older_environment()) as infer,
         mpirun(folder, 3, "./forecast", OUTPUTS) as solver,
     ):
         assert solver.wait(120) == 0, solver.output() + infer.output()

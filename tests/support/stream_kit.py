@@ -33,8 +33,6 @@ from workflow.data.types import (
 from workflow.errors import StreamBroken
 from workflow.streams.openpmd.layout import build_layout, rank_table
 from workflow.streams.openpmd.schema import Layout
-from workflow.streams.sst.generations import OLDER
-from workflow.system.processes import python_environment
 
 PATIENCE_S = 60.0
 DT_S = 1.79e-16
@@ -289,12 +287,6 @@ def main(how, engine, path, encoding="variable_based", readers="1", *more):
 
 if __name__ == "__main__":
     main(*sys.argv[1:])
-
-
-def with_older_adios() -> dict[str, str]:
-    """Return the environment of a Python program that uses ADIOS2 2.12."""
-    environment = python_environment()
-    return environment | {"PYTHONPATH": f"{OLDER}{os.pathsep}{environment['PYTHONPATH']}"}
 
 
 def viewer_script(stream: str, field: str) -> str:

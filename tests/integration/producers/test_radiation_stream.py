@@ -18,6 +18,7 @@ from transforms.spectrum import LogSpectrum
 from workflow import streams
 from workflow.data.types import Frame, Hosting, StreamState
 from workflow.ingest import chain as chains
+from workflow.streams.sst.generations import older_environment
 
 pytestmark = pytest.mark.slow
 
@@ -102,7 +103,7 @@ def test_our_reader_gets_what_was_radiated_and_the_spectrum_is_made_of_it(stream
 
 @pytest.mark.parametrize("encoding", kit.ENCODINGS)
 def test_openpmd_api_reads_a_row_per_rank_and_the_detectors(stream, encoding):
-    engine, path = stream(encoding, kit.with_older_adios())
+    engine, path = stream(encoding, older_environment())
     told = told_by_peer(path, sst=engine == "sst")
     wanted, units = made(), CONFIG.series().units
     assert list(told) == list(wanted)

@@ -16,6 +16,7 @@ import pytest
 from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.data.types import Frame, StreamState
+from workflow.streams.sst.generations import older_environment
 
 ROOT = Path(__file__).parents[3]
 SCALAR = io.Mesh_Record_Component.SCALAR
@@ -183,7 +184,7 @@ def our_writer(engine, path, encoding):
     return subprocess.Popen(
         [sys.executable, kit.__file__, "all", engine, str(path), encoding],
         cwd=ROOT,
-        env=kit.with_older_adios() if engine == "sst" else None,
+        env=older_environment() if engine == "sst" else None,
     )
 
 

@@ -54,7 +54,9 @@ def folder(tmp_path, monkeypatch):
 
 @contextmanager
 def solver(script=PLAIN, *, name="u", readers=1, is_older=False, **variables):
-    environment = (kit.with_older_adios() if is_older else python_environment()) | variables
+    environment = (
+        generations.older_environment() if is_older else python_environment()
+    ) | variables
     command = [sys.executable, "-c", script.format(name=name, readers=readers)]
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE, text=True) as process:
         try:

@@ -80,6 +80,12 @@ def remedy(own: str) -> str:
     return f"For 2.13 or later, run: {pip} --upgrade adios2"
 
 
+def older_environment() -> dict[str, str]:
+    """Return that of a Python program that uses the ADIOS2 in `OLDER`."""
+    environment = python_environment()
+    return environment | {"PYTHONPATH": os.pathsep.join([str(OLDER), environment["PYTHONPATH"]])}
+
+
 class Generation:
     """Chooses the ADIOS2 of the helper processes for one stream."""
 
@@ -91,10 +97,7 @@ class Generation:
 
     def environment(self) -> dict[str, str]:
         """Return that of a helper process."""
-        environment = reader_environment(python_environment())
-        if self._is_older:
-            environment["PYTHONPATH"] = os.pathsep.join([str(OLDER), environment["PYTHONPATH"]])
-        return environment
+        return reader_environment(older_environment() if self._is_older else python_environment())
 
     def switch(self) -> bool:
         """Choose the other generation, and return False if none is left to try."""
