@@ -217,6 +217,7 @@ def test_an_effect_that_no_seam_shows_is_found(name, reach):
     ],
     ids=["wall", "outflow", "difference", "channels", "halves", "threshold", "channels last"],
 )
+@pytest.mark.medium
 def test_walls_and_channels_may_be_indexed_in_tiles(function, reach):
     network = Around(function)
     network.traits = billow.NetworkTraits(reach=reach)

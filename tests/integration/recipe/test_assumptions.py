@@ -60,6 +60,7 @@ def assuming_all(source, dimensions, ghosts=0, unroll=1):
 
 
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.medium
 def test_a_change_at_any_output_or_in_any_member_is_a_failure_that_names_the_setting(seed):
     rng = np.random.default_rng(seed)
     change = ["", "conserved", "pulse", "periodic", "repeated"][seed % 5]

@@ -30,6 +30,7 @@ CASES = {
 @pytest.mark.parametrize(
     ("case", "order"), [*((case, 1) for case in CASES), ("bounds", -1)], ids=str
 )
+@pytest.mark.medium
 def test_persistence_scores_as_numpy_has_it(tmp_path, case, order):
     axis, places, attributes, weights = CASES[case]
     t, y, x = np.ix_(np.arange(24), np.arange(9), np.arange(16))

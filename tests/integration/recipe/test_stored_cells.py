@@ -126,6 +126,7 @@ def test_a_run_names_the_setting_for_repeated_cells_that_were_not_declared(tmp_p
 
 
 @pytest.mark.parametrize("kind", ["latitudes", "from the north", "0 to 360", "area"])
+@pytest.mark.medium
 def test_mass_on_a_sphere_is_found_and_kept(tmp_path, kind):
     edges = np.linspace(-90, 90, 13)
     latitude, longitude = (edges[1:] + edges[:-1]) / 2, np.arange(N) * 15.0

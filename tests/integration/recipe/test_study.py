@@ -135,6 +135,7 @@ def test_a_generator_gives_a_parameter_study_that_runs_unedited(init, inline):
     ],
     ids=["endless", "only a seed", "no default", "a smaller guess", "unstable", "rigid"],
 )
+@pytest.mark.medium
 def test_other_generators_give_a_config_that_runs(init, arguments, options, ensemble):
     config = init(arguments, **options)
     found = config["source"].get("ensemble")
@@ -224,6 +225,7 @@ def test_any_other_mistake_in_a_member_is_named(member, cause):
 
 
 @pytest.mark.parametrize(("wanted", "is_possible"), [(40, True), (90, True), (2, False)])
+@pytest.mark.medium
 def test_a_resume_takes_another_number_of_steps_after_the_end(tmp_path, wanted, is_possible):
     config = yaml.safe_load(text_for(tmp_path, outputs=12))
     model = config["learners"]["model"]

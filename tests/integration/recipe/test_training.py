@@ -44,6 +44,7 @@ def weights(run):
 
 
 @pytest.mark.parametrize("inline", [True, pytest.param(False, marks=pytest.mark.slow)])
+@pytest.mark.medium
 def test_the_rate_falls_to_zero_after_the_end_and_a_resume_repeats_it(tmp_path, inline):
     config, settings = config_of(tmp_path), (*SHORT, "learners.count=2", "learners.threads=1")
     whole = billow.run(config, *settings, out="whole", inline=inline)
@@ -57,6 +58,7 @@ def test_the_rate_falls_to_zero_after_the_end_and_a_resume_repeats_it(tmp_path, 
     np.testing.assert_array_equal(weights(resumed), weights(whole))
 
 
+@pytest.mark.medium
 def test_a_cooled_step_is_that_of_a_lower_rate(tmp_path):
     config = config_of(tmp_path)
     config["learners"] |= {"optimizer": {"use": "torch.optim:SGD", "lr": 0.1}, "schedule": None}

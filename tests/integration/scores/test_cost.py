@@ -84,6 +84,7 @@ def times(cost):
     [(1, []), (3, []), (2, ["source.ensemble={members: 3}"]), (1, ["source.tiles={x: 2}"])],
     ids=["one output", "three outputs", "members", "boxes"],
 )
+@pytest.mark.medium
 def test_a_step_of_the_whole_grid_is_compared_with_the_same_interval(stride, overrides, capsys):
     run = billow.run(config(stride), *overrides, out="run", inline=True)
     expected = pytest.approx((CELL_S * np.prod(GRID), stride * SOLVER_S), rel=1e-3)

@@ -115,6 +115,7 @@ def test_a_loss_on_the_last_outputs_is_the_verdict():
     assert load().verdict.fails
 
 
+@pytest.mark.medium
 def test_a_run_that_stops_early_is_scored_on_the_next_outputs_and_resumes_exactly():
     whole = run(LAST, "limits.steps_after_end=3", out="whole")
     scores = run(LAST, "limits.steps_after_end=3", "limits.max_steps=19")["baselines"]

@@ -282,6 +282,7 @@ def test_a_file_whose_writer_was_killed_is_lost_and_does_not_hang(tmp_path, star
     assert not streams.describe(path).finished
 
 
+@pytest.mark.medium
 def test_a_growing_file_of_an_unknown_writer_is_lost_after_a_long_silence(tmp_path, start):
     path = tmp_path / "out.bp5"
     writer = start("endless", "bp5", path)
