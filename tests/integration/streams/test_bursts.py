@@ -20,6 +20,7 @@ from workflow import streams
 from workflow.data.types import StreamState
 from workflow.streams.openpmd import bursts
 from workflow.streams.sst.contact import read_contact, writer_note_path
+from workflow.streams.sst.gate import Gate
 from workflow.streams.sst.presence import contact_text
 from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import ExpectedRun, RunNotice, RunStatusFile
@@ -254,6 +255,20 @@ def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_
                     if frame.iteration == last:
                         break
     assert received == steps == list(range(400))
+
+
+def test_a_slow_reader_that_has_yet_to_connect_is_no_other_program():
+    with start_solver(400):
+        expect_resume()
+        contact = read_contact("u.sst")[0]
+        with connect() as first:
+            assert any(frame.iteration == 150 for frame, _ in outputs_of(first))
+        with (
+            Gate("u.sst")._requesting(contact),
+            connect("b", contact=replace(contact, wanted=140)) as second,
+        ):
+            received = [frame.iteration for frame, _ in outputs_of(second)]
+    assert received == list(range(140, 400))
 
 
 def test_a_reader_that_replaces_another_in_mid_repetition_gets_each_output_once():

@@ -138,7 +138,7 @@ class BurstWriter(GatedWriter):
     def _has_only_own_readers(self) -> bool:
         """Listing the connections is slow, so that is repeated only if there are other sockets."""
         sockets = open_sockets()
-        if sockets != self._own_sockets and self._count_unknown_connections() == 0:
+        if sockets != self._own_sockets and self._count_unknown_connections() <= 0:
             self._own_sockets = sockets
         return self._readers.known and sockets == self._own_sockets
 

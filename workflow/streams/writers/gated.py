@@ -72,8 +72,9 @@ class GatedWriter(AdiosWriter):
 
     def _count_unknown_connections(self) -> int:
         """Count other programs' readers, less those of Billow's that are about to connect."""
+        requests = self._gate.count_requests(self._contact)  # one may end during the listing
         unlisted = self._readers.count_unlisted_connections(self._contact.text)
-        return unlisted - self._gate.count_requests(self._contact)
+        return unlisted - max(requests, self._gate.count_requests(self._contact))
 
     def has_reader(self) -> bool:
         return self._output_admits or self._readers.inside()
