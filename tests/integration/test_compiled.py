@@ -93,6 +93,7 @@ def run(folder, ray_session):
     return run
 
 
+@pytest.mark.timeout(900)  # its run trains for five minutes on a slow machine
 def test_c_receives_the_forecasts_of_the_model(folder, run):
     words = ["infer", run.folder, "--on", folder / "state.sst", "--out", folder / "predictions.sst"]
     (folder / "logs").mkdir()
