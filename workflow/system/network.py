@@ -69,11 +69,16 @@ def established_ports() -> set[tuple[int, int]] | None:
         return None
 
 
+def connected_ports(process: psutil.Process) -> list[tuple[int, int]]:
+    """Return the (local, remote) ports of one process's TCP connections."""
+    return [(c.laddr.port, c.raddr.port) for c in process.net_connections("tcp4") if c.raddr]
+
+
 def cpu_s_if_deaf(pid: int) -> float | None:
     """Return the CPU time of a process that has unread TCP data and none to send, or else None."""
     with suppress(OSError, psutil.Error):
         process = psutil.Process(pid)
-        own = {(c.laddr.port, c.raddr.port) for c in process.net_connections("tcp4") if c.raddr}
+        own = connected_ports(process)
         queues = [queue for ports, queue in _queues().items() if ports in own]
         if any(queue.unread for queue in queues) and not any(queue.unsent for queue in queues):
             return sum(process.cpu_times()[:2])
