@@ -215,13 +215,17 @@ def test_all_outputs_of_a_solver_that_dies_arrive(death, pause_s):
 def test_the_queued_bursts_of_a_solver_that_is_ahead_arrive(stop):
     with start_solver(10**9) as solver, connect() as reader:
         contact = contact_text(Path("u.sst"))
-        received = []
+        received, is_stopped = [], False
         for frame, _ in outputs_of(reader, pause_s=0.001):
             received.append(frame.iteration)
-            if len(received) == OUTPUTS:
+            if len(received) < OUTPUTS or is_stopped:
+                continue
+            ahead = StepRange("u.sst").outputs_given(contact) - len(received)
+            if ahead > bursts.MOST_OUTPUTS:  # bursts are short at times on a busy machine
                 solver.send_signal(stop)
+                is_stopped = True
     assert received == list(range(len(received)))
-    assert len(received) > OUTPUTS
+    assert len(received) > OUTPUTS + bursts.MOST_OUTPUTS
     uncounted = len(received) - StepRange("u.sst").outputs_given(contact)
     assert uncounted in (0, 1)  # it may have died in a write
 
