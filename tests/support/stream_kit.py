@@ -298,7 +298,6 @@ import adios2
 library = adios2.Adios()
 io = library.declare_io("viewer")
 io.set_engine("SST")
-io.set_parameter("SpeculativePreloadMode", "OFF")
 with adios2.Stream(io, "{stream}", "r") as stream:
     for _ in stream.steps(timeout=100):
         print(int(stream.read("/data/fields/{field}")[0]), flush=True)

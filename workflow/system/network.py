@@ -5,7 +5,6 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 import psutil
 
@@ -64,36 +63,7 @@ def established_ports() -> set[tuple[int, int]] | None:
     A writer asks this in every iteration, and psutil would scan all open files of the host.
     """
     try:
-        return set(_queues())
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     except OSError:
         return None
-
-
-def connected_ports(process: psutil.Process) -> list[tuple[int, int]]:
-    """Return the (local, remote) ports of one process's TCP connections."""
-    return [(c.laddr.port, c.raddr.port) for c in process.net_connections("tcp4") if c.raddr]
-
-
-def cpu_s_if_deaf(pid: int) -> float | None:
-    """Return the CPU time of a process that has unread TCP data and none to send, or else None."""
-    with suppress(OSError, psutil.Error):
-        process = psutil.Process(pid)
-        own = connected_ports(process)
-        queues = [queue for ports, queue in _queues().items() if ports in own]
-        if any(queue.unread for queue in queues) and not any(queue.unsent for queue in queues):
-            return sum(process.cpu_times()[:2])
-    return None
-
-
-class _Queue(NamedTuple):
-    unsent: int  # bytes
-    unread: int
-
-
-def _queues() -> dict[tuple[int, int], _Queue]:
-    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
-    return {
-        (int(local[-4:], 16), int(remote[-4:], 16)): _Queue(int(size[:8], 16), int(size[9:], 16))
-        for _, local, remote, state, size, *_ in rows
-        if state == ESTABLISHED
-    }
+    return {(int(r[1][-4:], 16), int(r[2][-4:], 16)) for r in rows if r[3] == ESTABLISHED}

@@ -175,20 +175,6 @@ def test_a_failure_of_the_engine_costs_only_outputs(fault, monkeypatch, caplog):
             assert kit.wait_for(reader.poll, "an output").iteration == 3
 
 
-def test_an_engine_that_ignores_a_connected_reader_does_not_hold_the_solver(monkeypatch, caplog):
-    """A suspended helper stands in for the deadlock, which takes a race with a viewer."""
-    with ExitStack() as stack:
-        writer, reader = open_with_reader(stack)
-        writer.write(0, FIELD)
-        arrival = kit.wait_for(reader.poll, "an output")
-        psutil.Process(json.loads(Path("state.writer").read_text())["pid"]).suspend()
-        arrival.release()  # a message that the helper does not read
-        monkeypatch.setattr(simulation, "HUNG_S", 0.2)
-        for step in range(1, 10):
-            writer.write(step, FIELD)
-        assert "no longer answers its readers" in caplog.text
-
-
 def test_a_slow_reader_is_no_deadlock(monkeypatch, caplog):
     def read_late():
         time.sleep(1.5)

@@ -6,7 +6,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -21,6 +21,7 @@ from workflow.data.types import StreamState
 from workflow.streams.openpmd import bursts
 from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.gate import Gate
+from workflow.streams.sst.generations import OLDER
 from workflow.streams.sst.presence import contact_text
 from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import ExpectedRun, RunNotice, RunStatusFile
@@ -201,6 +202,49 @@ def test_a_program_that_joins_between_bursts_gets_every_output_from_then_on(queu
             viewer.kill()
         solver.kill()
     assert seen == list(range(written[0], written[0] + 100))
+
+
+@pytest.mark.parametrize("library", ["", OLDER], ids=["installed", "older"])
+def test_a_program_that_is_slow_to_answer_when_it_joins_costs_the_run_nothing(library):
+    """The writer connects to it with a lock that the run's request for the same step needs."""
+
+    def start(*arguments, **options):
+        process = stack.enter_context(subprocess.Popen(arguments, env=environment, **options))
+        stack.callback(process.kill)
+        return process
+
+    def then(action, *arguments):
+        time.sleep(0.7)  # for the effects of the last one
+        return action(*arguments)
+
+    environment = python_environment()
+    environment["PYTHONPATH"] += f":{library}"
+    script = SOLVER.replace("time.sleep(float(sys.argv[2]))", "input()")
+    received = []
+    with ExitStack() as stack:
+        solver = start(sys.executable, "-c", script, "5", "", "", stdin=subprocess.PIPE, bufsize=0)
+        reader = stack.enter_context(connect())
+        outputs = (frame.iteration for frame, _ in outputs_of(reader))
+        received.append(next(outputs))
+        contact, helper = contact_text(Path("u.sst")), writer_note_path("u.sst").pid()
+        stack.callback(lambda: is_alive(helper) and os.kill(helper, signal.SIGKILL))
+        environment["ADIOS2_IP"] = "127.0.0.2"  # or the writer could use the viewer's connection
+        viewer = start(sys.executable, "-c", VIEWER, stdout=subprocess.PIPE)
+        kit.wait_for(lambda: len(connections_to(contact)) == 2, "connection of the viewer")
+
+        then(viewer.send_signal, signal.SIGSTOP)
+        solver.stdin.write(b"\n")  # for an output that admits the viewer
+        then(os.kill, helper, signal.SIGSTOP)
+        viewer.send_signal(signal.SIGCONT)  # it says that it is ready
+        then(viewer.send_signal, signal.SIGSTOP)
+        os.kill(helper, signal.SIGCONT)  # it connects to the viewer
+        reading = then(in_thread, received.extend, outputs)
+        then(viewer.send_signal, signal.SIGCONT)
+
+        solver.stdin.write(4 * b"\n")
+        reading.join(30)
+        assert received == list(range(5))
+        assert list(map(int, viewer.stdout))[-3:] == [2, 3, 4]
 
 
 @pytest.mark.parametrize("pause_s", [0.0, 0.01])

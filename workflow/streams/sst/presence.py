@@ -32,7 +32,7 @@ from workflow.streams.sst.access import permissions
 from workflow.streams.sst.routes import connections_to, writer_port
 from workflow.system.backoff import Backoff
 from workflow.system.files import replacing
-from workflow.system.network import connected_ports, established_ports
+from workflow.system.network import established_ports
 from workflow.system.processes import (
     is_alive,
     machine_id,
@@ -255,10 +255,10 @@ class ReaderStatusFile:
         """Return the (writer's, own) ports of this process's connections to the writer."""
         port = writer_port(self.file.parent.with_suffix(".sst"))
         try:
-            found = connected_ports(psutil.Process())
+            found = psutil.Process().net_connections("tcp4")
         except psutil.Error, OSError:
             return []
-        return [(remote, local) for local, remote in found if remote == port]
+        return [(c.raddr.port, c.laddr.port) for c in found if c.raddr and c.raddr.port == port]
 
     def remove(self) -> None:
         with contextlib.suppress(OSError):

@@ -21,6 +21,7 @@ import numpy as np
 from workflow.data.types import Array, Frame, Missed, Series
 from workflow.errors import ConfigError, StreamError
 from workflow.streams.adios.engine import bindings, error_message, sst_parameters
+from workflow.streams.adios.handshake import skip_handshakes
 from workflow.streams.adios.identity import ReaderId
 from workflow.streams.adios.index import (
     CHANGED,
@@ -225,6 +226,8 @@ class AdiosWriter(WriterContext):
         del buffers  # the engine reads deferred blocks until the step has ended
 
     def _begin_step(self) -> None:
+        if not (self._is_file or self._step):
+            skip_handshakes()
         self._wait(self._engine.BeginStep, bindings.StepMode.Append, -1.0)
         self._step += 1
         if not self._is_file:

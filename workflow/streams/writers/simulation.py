@@ -24,7 +24,6 @@ from workflow.streams.sst.run_status import FIRST_RUN, RunNotice, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.writers.gathering import GatheringWriter
 from workflow.streams.writers.proxy import WriterSetup
-from workflow.system.network import cpu_s_if_deaf
 from workflow.system.output_timer import Pace
 from workflow.system.process.stop_listener import StopListener
 from workflow.system.processes import started_at_s
@@ -35,7 +34,7 @@ log = logging.getLogger(__name__)
 POLL_S = 0.1
 NEW_RUN_S = 10.0  # for another run to announce itself, if the expected one ends before it connects
 STOP_S = 5.0  # for connected readers to take an output, after a stop signal
-HUNG_S = 10.0  # between looks for a deadlock, which a reader can cause when it comes or goes
+HUNG_S = 10.0  # for a call without readers; one that leaves at the wrong time can deadlock ADIOS2
 REOPEN_S = 10.0  # between attempts to open a stream, unless it has taken an output since
 KEPT_BYTES = 2**29  # of the latest outputs, for a run that is resumed
 FEW_KEPT_BYTES = 2**25  # the same if no resume is awaited, for a reader that is replaced
@@ -85,7 +84,6 @@ class SimulationWriter:
         self._helper: GatheringWriter | None = None
         self._contact = ""  # the text of the helper's contact file
         self._reopen_at = self._called_at = self._read_at = self._expected_until = -math.inf
-        self._deaf_cpu_s: float | None = None  # of the helper, at the last look for a deadlock
         self._stops = StopListener()
         try:
             self._open()
@@ -299,20 +297,11 @@ class SimulationWriter:
             self._log_discarding("its readers are too slow after a stop signal")
             return False
         if time.monotonic() > max(self._called_at, self._read_at) + HUNG_S:
-            self._look_for_deadlock(helper)
+            # The kernel's listing can skip an entry, so confirm an absence.
+            if all(connections_to(self._contact) == set() for _ in range(2)):
+                raise StreamBroken("ADIOS2 hangs although no reader is connected.")
             self._read_at = time.monotonic()
         return True
-
-    def _look_for_deadlock(self, helper: GatheringWriter) -> None:
-        # The kernel's listing can skip an entry, so confirm an absence.
-        if all(connections_to(self._contact) == set() for _ in range(2)):
-            raise StreamBroken("ADIOS2 hangs although no reader is connected.")
-        before, self._deaf_cpu_s = self._deaf_cpu_s, cpu_s_if_deaf(helper.pid)
-        if before is not None and before == self._deaf_cpu_s:
-            raise StreamBroken(
-                "ADIOS2 no longer answers its readers. Another program can cause that when it "
-                "joins, unless it sets the SST parameter SpeculativePreloadMode=OFF."
-            )
 
     def _expects_run(self) -> bool:
         """Return whether to wait for a run that is not connected, and say why."""
