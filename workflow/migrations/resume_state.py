@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from workflow.migrations.ledger import packed_ledger
 from workflow.system.prefixes import under, with_prefixes
 
 
@@ -114,6 +115,7 @@ def _to_format_15(stored: _Stored) -> None:
 def _to_format_16(stored: _Stored) -> None:
     """The position in a live stream was known only by its iteration."""
     stored.plain["bookmarks"] = {}
+    stored.arrays.update(with_prefixes({"ledger": packed_ledger(under("ledger/", stored.arrays))}))
 
 
 STEPS: Mapping[int, Callable[[_Stored], None]] = {

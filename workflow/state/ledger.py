@@ -40,7 +40,6 @@ from workflow.state.ledger_entries import (
     TRANSFORMED,
     Fates,
     LedgerEntries,
-    entry_of,
 )
 from workflow.state.ledger_entries import BoxOutcome as BoxOutcome
 from workflow.state.ledger_entries import ByteCounts as ByteCounts
@@ -52,7 +51,6 @@ PASSED_OVER = "its queue dropped it, or no reader was there"
 # Likewise. It marks a stream of which an unknown number of outputs may be missing.
 UNCOUNTED = "written while the run was stopped, by a writer that does not count its outputs"
 
-COLUMNS = 7  # of an entry that is not packed: stream, iteration, box, flags, drawn, replayed, ends
 LEAST_IN_USE = 2048  # see `Ledger`
 
 WAS_TRAINED = (BoxOutcome.TRAINED, "", "")
@@ -112,11 +110,6 @@ class Ledger:
         # Boxes that are known to be trained. Most draws are of these, and need no entry.
         self._trained = BoxSet()
         self._trained_limit = 2 * max(in_use or 0, LEAST_IN_USE)
-
-    def enter(self, key: Key, entry: LedgerEntry) -> None:
-        """Restore a box's entry from a checkpoint."""
-        self._trained = BoxSet()
-        self.entries.put(key, entry)
 
     def _flag(self, keys: Iterable[Key], added: int) -> None:
         self.entries.change(keys, lambda flags, fates: (flags | added, fates))
@@ -348,15 +341,13 @@ class LedgerTable:
     def of(self, ledger: Ledger) -> dict[str, Array]:
         """Return the ledger as arrays.
 
-        "pages", "page_bytes" and "draws" (2,) hold the entries. "boxes" (n, 7) has further ones
-        only in older checkpoints. "streams" and "ends" are JSON lookup tables, and "bytes" has
-        shape (3,).
+        "pages", "page_bytes" and "draws" (2,) hold the entries. "streams" and "ends" are JSON
+        lookup tables, and "bytes" has shape (3,).
         """
         entries = ledger.entries
         pages = entries.packed().state()
         ends = [[(fate.value, by, why) for fate, by, why in end] for end in entries.ends]
         return {
-            "boxes": np.empty((0, COLUMNS), np.int64),
             **pages,
             "draws": np.array([entries.drawn, entries.replayed], np.int64),
             **({"unsaved": np.array(ledger.unsaved, np.int64)} if ledger.unsaved else {}),
@@ -392,11 +383,6 @@ def restore_ledger(
         keys = (Key(streams[stream], iteration, box) for stream, iteration, box, _ in rows)
         left_out = {key for key in keys if not until(key)}
         ledger.entries.remove(left_out)
-        for stream, iteration, box, flags, drawn, replayed, end in state["boxes"].tolist():
-            if until(key := Key(streams[stream], iteration, box)):
-                ledger.enter(key, entry_of(flags, fates[end], drawn, replayed))
-            else:
-                left_out.add(key)
         ledger.unsaved = int(state.get("unsaved", 0))
         ledger.bytes = ByteCounts(
             **dict(zip(vars(ByteCounts()), state["bytes"].tolist(), strict=True))

@@ -45,23 +45,12 @@ Change = Callable[[int, Fates], tuple[int, Fates]]  # of an entry's flags and ou
 
 @dataclass
 class LedgerEntry:
-    """The history of one box.
-
-    Only entries from older checkpoints count `drawn` and `replayed`; the ledger keeps totals.
-    """
+    """The history of one box."""
 
     produced: bool = False  # reported by the producer, or implied by receiving it
     received: bool = False
     transformed: bool = False
-    drawn: int = 0
-    replayed: int = 0
     fates: list[Outcome] = field(default_factory=list)
-
-
-def entry_of(flags: int, fates: Fates, drawn: int = 0, replayed: int = 0) -> LedgerEntry:
-    """Return the entry with these flags."""
-    stages = bool(flags & PRODUCED), bool(flags & RECEIVED), bool(flags & TRANSFORMED)
-    return LedgerEntry(*stages, drawn, replayed, [*fates])
 
 
 class LedgerEntries(Mapping[Key, LedgerEntry]):
@@ -134,15 +123,6 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
         if len(self._cache) > CACHED or self._unwritten_changes > UNWRITTEN:
             self._shrink_cache(CACHED // 2)
         return changed
-
-    def put(self, key: Key, entry: LedgerEntry) -> None:
-        """Replace a box's entry, and add its counts to the totals."""
-        flags = (
-            PRODUCED * entry.produced + RECEIVED * entry.received + TRANSFORMED * entry.transformed
-        )
-        self.change([key], lambda *_: (flags, tuple(entry.fates)))
-        self.drawn += entry.drawn
-        self.replayed += entry.replayed
 
     def remove(self, keys: Collection[Key]) -> None:
         """Remove the entries of known boxes."""
@@ -217,7 +197,9 @@ class LedgerEntries(Mapping[Key, LedgerEntry]):
         return rows.get(box, ABSENT)
 
     def _entry(self, value: int) -> LedgerEntry:
-        return entry_of(*self._decode(value))
+        flags, fates = self._decode(value)
+        stages = bool(flags & PRODUCED), bool(flags & RECEIVED), bool(flags & TRANSFORMED)
+        return LedgerEntry(*stages, [*fates])
 
     def _decode(self, value: int) -> tuple[int, Fates]:
         if value == ABSENT:

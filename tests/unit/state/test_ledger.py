@@ -11,6 +11,7 @@ from safetensors.numpy import load_file
 
 from workflow.data.types import Key
 from workflow.errors import CheckpointError
+from workflow.migrations.ledger import packed_ledger
 from workflow.state.box_sets import SPAN, BoxSet
 from workflow.state.ledger import BoxOutcome, Ledger, LedgerTable, restore_ledger
 
@@ -176,6 +177,9 @@ def test_an_old_entry_takes_less_than_half_a_byte_of_a_checkpoint(boxes):
 
 def test_a_stored_ledger_of_format_3_opens_and_still_detects_a_second_outcome():
     state = load_file(Path(__file__).parents[2] / "released/ledger-format-3/ledger.safetensors")
+    assert len(state["boxes"])
+    assert len(state["pages"])
+    state |= packed_ledger(state)
     ledger = restored(state)
     assert ledger.balance() == long_ledger(3000, 4).balance()
     ledger.end(key(50, 3), BoxOutcome.HELD_OUT)
