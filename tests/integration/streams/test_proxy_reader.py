@@ -1,5 +1,6 @@
 """Readers that die while a writer is to let them in, or freeze inside, harm no simulation."""
 
+import itertools
 import os
 import signal
 import subprocess
@@ -57,8 +58,14 @@ def test_a_reader_killed_while_it_waits_to_be_let_in_does_not_take_the_writer_wi
     time.sleep(0.5)  # the writer knows of it by now; if not, the test is weaker, not wrong
     late.kill()
     late.wait()
-    go_on(writer, first, [10, 20, 30])
-    kit.wait_for(lambda: seats(path) == [0, 1], "goodbye of its receiver")
+    iterations = itertools.count(10, 10)
+
+    def has_left():
+        go_on(writer, first, [next(iterations)])  # its receiver leaves once a step has admitted it
+        return seats(path) == [0, 1]
+
+    kit.wait_for(has_left, "goodbye of its receiver")
+    go_on(writer, first, itertools.islice(iterations, 3))
     assert writer.process.poll() is None
     first.close()
 
