@@ -1,6 +1,7 @@
 """Whom a `Writer` waits for, and what ends the wait. Readers and notes stand in for runs."""
 
 import faulthandler
+import itertools
 import json
 import os
 import signal
@@ -176,12 +177,16 @@ def test_a_failure_of_the_engine_costs_only_outputs(fault, monkeypatch, caplog):
 
 
 def test_a_slow_reader_is_no_deadlock(monkeypatch, caplog):
+    """Every other look finds no connection, as in the last moments of a stream."""
+
     def read_late():
-        time.sleep(1.5)
+        time.sleep(4)
         received.extend(iteration for iteration, *_ in kit.collect(reader))
 
     received = []
-    monkeypatch.setattr(simulation, "HUNG_S", 0.1)
+    listings = itertools.cycle([set(), set(), {(1, 2)}])
+    monkeypatch.setattr("workflow.streams.sst.routes.connections_to", lambda _: next(listings))
+    monkeypatch.setattr(simulation, "HUNG_S", 2.0)
     with ExitStack() as stack:
         writer, reader = open_with_reader(stack)
         reading = threading.Thread(target=read_late)

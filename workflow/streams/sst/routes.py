@@ -53,6 +53,11 @@ def connections_to(contact: str) -> set[tuple[int, int]] | None:
     return {ports for ports in established if ports[0] == port}
 
 
+def has_connection(contact: str) -> bool:
+    """Return False if a local writer has none. The kernel's listing can skip one, so ask twice."""
+    return any(connections_to(contact) != set() for _ in range(2))
+
+
 def local_writer(contact: str) -> int | None:
     """Return the ID of the process that listens at a contact, if it is visible on this host."""
     import psutil

@@ -10,7 +10,7 @@ from workflow.streams.openpmd.schema import Layout
 from workflow.streams.sst.contact import Contact, contact_name
 from workflow.streams.sst.gate import Gate
 from workflow.streams.sst.presence import ADMIT_S, POLL_S, contact_text
-from workflow.streams.sst.routes import connections_to
+from workflow.streams.sst.routes import has_connection
 from workflow.streams.writers.adios import AdiosWriter
 
 JOIN_S = 5.0  # for readers to connect once the gate is open
@@ -80,8 +80,7 @@ class GatedWriter(AdiosWriter):
         return self._output_admits or self._readers.inside()
 
     def is_connected(self) -> bool:
-        """Return False if it has no connection. The kernel's listing can skip one, so ask twice."""
-        return any(connections_to(self._contact.text) != set() for _ in range(2))
+        return has_connection(self._contact.text)
 
     def stats(self) -> Mapping[str, float]:
         return {**super().stats(), "has_reader": float(self.has_reader())}

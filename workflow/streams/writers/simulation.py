@@ -19,7 +19,7 @@ from workflow.errors import StreamBroken, StreamError
 from workflow.streams.openpmd.schema import Layout, VariableTypes
 from workflow.streams.sst.contact import contact_name, contact_problem, writer_note_path
 from workflow.streams.sst.presence import ReaderRegistry, contact_text
-from workflow.streams.sst.routes import connections_to
+from workflow.streams.sst.routes import has_connection
 from workflow.streams.sst.run_status import FIRST_RUN, RunNotice, RunStatusFile
 from workflow.streams.sst.step_range import StepRange
 from workflow.streams.writers.gathering import GatheringWriter
@@ -296,11 +296,12 @@ class SimulationWriter:
         if self._stops.has_heard() and time.monotonic() > self._called_at + STOP_S:
             self._log_discarding("its readers are too slow after a stop signal")
             return False
-        if time.monotonic() > max(self._called_at, self._read_at) + HUNG_S:
-            # The kernel's listing can skip an entry, so confirm an absence.
-            if all(connections_to(self._contact) == set() for _ in range(2)):
-                raise StreamBroken("ADIOS2 hangs although no reader is connected.")
+        # The looks begin early, as a stream that ends is briefly without readers.
+        unseen_s = time.monotonic() - max(self._called_at, self._read_at)
+        if unseen_s > HUNG_S / 2 and has_connection(self._contact):
             self._read_at = time.monotonic()
+        elif unseen_s > HUNG_S:
+            raise StreamBroken("ADIOS2 hangs although no reader is connected.")
         return True
 
     def _expects_run(self) -> bool:
