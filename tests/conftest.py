@@ -17,6 +17,7 @@ from hypothesis import HealthCheck, settings
 import benchmarks  # noqa: F401  # lets child processes import its plug-ins
 from tests.support.runs import SMALL, Finished, run_in, small_config, with_numpy_learner
 from workflow.driver.planning import recipe
+from workflow.streams.sst.generations import Generation
 
 pytest_plugins = [f"tests.support.{name}" for name in ("failures", "forks", "schedule")]
 
@@ -54,6 +55,12 @@ def pytest_unconfigure() -> None:
 
 def pytest_collection_finish() -> None:
     gc.freeze()  # later garbage collections need not scan PyTorch and the other imported modules
+
+
+@pytest.fixture(autouse=True)
+def newer_generation() -> None:
+    """After a test with an older writer, the next reader would start two helpers."""
+    Generation._last_was_older = False
 
 
 @pytest.fixture(scope="session")

@@ -15,7 +15,6 @@ from tests.support import stream_kit as kit
 from workflow import streams
 from workflow.commands.inference.output import Output
 from workflow.data.types import StreamState
-from workflow.streams.sst.generations import Generation
 from workflow.streams.writers.arrays import Writer
 from workflow.system.process.helper import HelperProcess
 from workflow.system.process.signals import STOPS
@@ -40,7 +39,6 @@ def signalled(monkeypatch):
             os.kill(helper.pid, number)
         deliver(helper, call)
 
-    monkeypatch.setattr(Generation, "_last_was_older", False)  # or a reader starts two helpers
     monkeypatch.setattr(HelperProcess, "_start", start_and_signal)
     monkeypatch.setattr(HelperProcess, "deliver", signal_and_deliver)
     return helpers

@@ -49,7 +49,6 @@ print(adios2.__version__)
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(generations.Generation, "_last_was_older", False)
 
 
 @contextmanager
