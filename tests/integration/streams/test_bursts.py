@@ -21,7 +21,7 @@ from workflow.data.types import StreamState
 from workflow.streams.openpmd import bursts
 from workflow.streams.sst.contact import read_contact, writer_note_path
 from workflow.streams.sst.gate import Gate
-from workflow.streams.sst.generations import OLDER
+from workflow.streams.sst.generations import older_environment
 from workflow.streams.sst.presence import contact_text
 from workflow.streams.sst.routes import connections_to
 from workflow.streams.sst.run_status import ExpectedRun, RunNotice, RunStatusFile
@@ -204,9 +204,12 @@ def test_a_program_that_joins_between_bursts_gets_every_output_from_then_on(queu
     assert seen == list(range(written[0], written[0] + 100))
 
 
-@pytest.mark.parametrize("library", ["", OLDER], ids=["installed", "older"])
+@pytest.mark.parametrize("library", [python_environment, older_environment])
 def test_a_program_that_is_slow_to_answer_when_it_joins_costs_the_run_nothing(library):
-    """The writer connects to it with a lock that the run's request for the same step needs."""
+    """The writer connects to it with a lock that the run's request for the same step needs.
+
+    This order of events deadlocks only 2.13. With 2.12, it shows that the remedy does no harm.
+    """
 
     def start(*arguments, **options):
         process = stack.enter_context(subprocess.Popen(arguments, env=environment, **options))
@@ -217,8 +220,7 @@ def test_a_program_that_is_slow_to_answer_when_it_joins_costs_the_run_nothing(li
         time.sleep(0.7)  # for the effects of the last one
         return action(*arguments)
 
-    environment = python_environment()
-    environment["PYTHONPATH"] += f":{library}"
+    environment = library()
     script = SOLVER.replace("time.sleep(float(sys.argv[2]))", "input()")
     received = []
     with ExitStack() as stack:
