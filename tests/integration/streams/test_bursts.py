@@ -8,7 +8,7 @@ import threading
 import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
-from itertools import islice
+from itertools import islice, takewhile
 from pathlib import Path
 
 import numpy as np
@@ -305,6 +305,63 @@ def test_a_reader_that_replaces_another_gets_the_outputs_that_it_asks_for(pause_
                     if frame.iteration == last:
                         break
     assert received == steps == list(range(400))
+
+
+def start_viewer(stack, readers):
+    """Return it once the stream has so many readers."""
+    contact = kit.wait_for(lambda: contact_text(Path("u.sst")), "the stream")
+    command = [sys.executable, "-c", VIEWER]
+    viewer = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+    stack.callback(viewer.kill)
+    kit.wait_for(lambda: len(connections_to(contact)) == readers, "connection of the viewer")
+    return viewer
+
+
+def read_from(wanted, most=None):
+    with connect(f"from-{wanted}", contact=replace(read_contact("u.sst")[0], wanted=wanted)) as run:
+        received = [frame.iteration for frame, _ in islice(outputs_of(run), most)]
+        time.sleep(1)  # for the solver to get ahead
+    return received
+
+
+@pytest.mark.parametrize(("first", "pause_s"), [("run", 0.0), ("run", 0.01), ("viewer", 0.01)])
+def test_a_reader_that_returns_beside_another_program_misses_nothing(first, pause_s):
+    with ExitStack() as stack:
+        stack.callback(stack.enter_context(start_solver(10**9, pause_s)).kill)
+        expect_resume()
+        viewer = start_viewer(stack, 1) if first == "viewer" else None
+        if viewer:
+            viewer.stdout.readline()
+        with connect() as reader:
+            outputs = (frame.iteration for frame, _ in outputs_of(reader))
+            start = next(outputs) + 1
+            viewer = viewer or start_viewer(stack, 2)
+            received = list(islice(outputs, 150))
+            time.sleep(1)  # for the solver to get ahead
+        for _ in range(2):
+            received += read_from(received[-1] + 1, 50)
+        numbers = map(int, viewer.stdout)
+        seen = set(takewhile(lambda number: number <= received[-1], numbers))
+    assert received == list(range(start, start + 250))
+    assert seen >= set(received[-100:])
+
+
+@pytest.mark.parametrize("solver_then", ["computes", "closes"])
+def test_the_last_outputs_are_repeated_beside_another_program(solver_then):
+    ending = "while not os.path.exists('end'): time.sleep(0.05)"
+    with ExitStack() as stack:
+        stack.callback(stack.enter_context(start_solver(8, 0.1, ending)).kill)
+        expect_resume()
+        with connect() as reader:
+            outputs = (frame.iteration for frame, _ in outputs_of(reader))
+            next(outputs)
+            viewer = start_viewer(stack, 2)
+            assert 7 in outputs  # its run saves only those up to 4
+        if solver_then == "closes":
+            Path("end").touch()
+            time.sleep(1)
+        assert read_from(5, 3) == [5, 6, 7]
+        assert 7 in map(int, viewer.stdout)
 
 
 def test_a_slow_reader_that_has_yet_to_connect_is_no_other_program():

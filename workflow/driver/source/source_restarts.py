@@ -430,7 +430,7 @@ class SourceSupervisor:
     def _train_meanwhile(self) -> None:
         """Continue training from the replay buffers while the producer is lost."""
         may_train = self._extra_steps < self._config.limits.steps_while_lost
-        if not (may_train and self._ingest.producer_absent()):
+        if not (may_train and self._ingest.producer_absent):
             return
         pacing = self._training.feed.pacing
         if self._training.idle() and pacing.warm:

@@ -147,7 +147,7 @@ class IngestCoordinator:
         self.contact: Contact | None = None
         self.refusal = ""
         self.handshake_failure = ""
-        self._producer_absent = False
+        self.producer_absent = False  # it was lost, and has sent nothing since
 
     @property
     def ready(self) -> deque[InFlightIteration]:
@@ -175,7 +175,7 @@ class IngestCoordinator:
         self.contact = None
         self.refusal = ""
         self.status.begin(stream)
-        self._producer_absent = self.iterations > 0
+        self.producer_absent = self.iterations > 0
         self.in_flight.begin(stream)
         self._leases.forget_deal()
         self.stream_join.note_main_contact(None)
@@ -277,10 +277,6 @@ class IngestCoordinator:
         secondary = self.stream_join.missing() or lagging
         why = secondary or "the simulation's next output has not arrived"
         return with_start(f"the stream is stalled: {why}", self.status.quiet_s())
-
-    def producer_absent(self) -> bool:
-        """Return whether the producer was lost and has sent nothing since."""
-        return self._producer_absent
 
     def give_up(self, state: StreamState = StreamState.PRODUCER_LOST) -> None:
         """Declare the stream over although its readers have not reported that."""
@@ -415,7 +411,7 @@ class IngestCoordinator:
                     continue  # their readers may have divided it differently
                 self._leases.note_deal(self.in_flight.assign(info, eligible), eligible)
                 self.stream_join.add(info.number)  # may drop it before its boxes are read
-                self._producer_absent = False
+                self.producer_absent = False
             self._read(reader, info, repeated=repeated)
 
     def _read(self, reader: ReaderState, info: IterationInfo, *, repeated: bool) -> None:

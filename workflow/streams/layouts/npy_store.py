@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
@@ -29,9 +28,6 @@ class MappedStore(FileStore):
         if array is None or array.dtype.kind not in NUMERIC:
             return None
         return ArrayInfo(shape=array.shape, dtype=array.dtype)
-
-    def attributes_of(self, owner: str) -> dict[str, Any]:
-        return {}
 
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
         return np.array(self._arrays[name][where], order="C")

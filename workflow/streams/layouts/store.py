@@ -90,13 +90,14 @@ class FileStore(ABC):
     @abstractmethod
     def names(self) -> Collection[str]: ...
     @abstractmethod
-    def attributes_of(self, owner: str) -> dict[str, Any]: ...
-    @abstractmethod
     def close(self) -> None: ...
     @abstractmethod
     def _describe(self, name: str) -> ArrayInfo | None: ...
     @abstractmethod
     def _read(self, name: str, where: tuple[slice, ...]) -> Array: ...
+
+    def attributes_of(self, owner: str) -> dict[str, Any]:
+        return {}
 
     def info(self, name: str) -> ArrayInfo | None:
         if name not in self._infos:

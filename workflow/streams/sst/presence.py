@@ -244,12 +244,10 @@ class ReaderStatusFile:
     def write(self, phase: ReaderPhase) -> None:
         ports = self._connections() if phase is ReaderPhase.INSIDE else []
         facts = {"seat": phase.value, "pid": self.pid, "born": self.born, "ports": ports}
-        try:
+        with contextlib.suppress(OSError):  # it then counts as another program's reader
             self.file.parent.mkdir(parents=True, exist_ok=True)
             with replacing(self.file) as new:
                 new.write_text(json.dumps({**facts, "host": machine_id(), "wanted": self.wanted}))
-        except OSError:
-            return  # unwritable folder: behave like another program's reader
 
     def _connections(self) -> list[tuple[int, int]]:
         """Return the (writer's, own) ports of this process's connections to the writer."""
@@ -309,6 +307,11 @@ class ReaderRegistry:
     def coming(self) -> bool:
         """Return whether a reader is waiting to be admitted."""
         return self._any(ReaderPhase.COMING)
+
+    def is_request_coming(self) -> bool:
+        """Return whether one that is waiting to be admitted asks for certain outputs."""
+        coming = (reader for reader in self._scan() if reader.phase is ReaderPhase.COMING)
+        return any(reader.wanted is not None and reader.lives() for reader in coming)
 
     def is_settled(self) -> bool:
         """Return whether a reader is known to be connected, and none is waiting to be admitted."""

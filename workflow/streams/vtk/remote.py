@@ -168,9 +168,6 @@ class VtkStore(FileStore):
         array = self.array(name)
         return None if array is None else ArrayInfo(shape=array.shape, dtype=array.dtype)
 
-    def attributes_of(self, owner: str) -> dict[str, Any]:
-        return {}
-
     def _read(self, name: str, where: tuple[slice, ...]) -> Array:
         return np.array(self._arrays[name][where], order="C")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -12,7 +13,7 @@ from workflow.streams.backpressure import queue_limit
 from workflow.streams.openpmd import bursts
 from workflow.streams.openpmd.bursts import Follower
 from workflow.streams.openpmd.schema import Layout
-from workflow.streams.writers.gated import GatedWriter
+from workflow.streams.writers.gated import JOIN_S, GatedWriter
 from workflow.system.sockets import open_sockets
 
 BESIDE_QUEUE = 2  # steps: one waits for room in SST's queue, and one follows a reader's departure
@@ -41,12 +42,17 @@ class _Step(NamedTuple):
     def nbytes(self) -> int:
         return self.form.nbytes + sum(follower.nbytes for follower in self.followers)
 
+    def single(self, least: int = 0) -> _Step:
+        """Return a step of only its first output with this number or a later one."""
+        place = max(0, least - self.first)
+        return _Step(self.first + place, self.form, self.followers[place : place + 1])
+
 
 class BurstWriter(GatedWriter):
     """Numbers the outputs, and puts several small ones into a step while all readers are Billow's.
 
     SST discards its queue when a reader leaves, so the latest steps are kept, up to `kept_bytes`.
-    They are published again for a new reader that asks for them. The others skip them.
+    They are published again for a new reader that asks for them. Billow's other readers skip them.
     """
 
     def __init__(self, path: Path | str, *, parameters: Mapping[str, str], kept_bytes: int) -> None:
@@ -76,27 +82,40 @@ class BurstWriter(GatedWriter):
         self._outputs += iterations
 
     def _put_new(self, step: _Step) -> None:
-        self.resend()
-        self._publish(step)
-        self._outputs = step.end
         self._kept.append(step)
+        self.publish_due()
         most = self._queued_steps + READ_STEPS * (step.nbytes <= bursts.MOST_BYTES)
         while len(self._kept) > most or sum(one.nbytes for one in self._kept) > self._kept_bytes:
             self._kept.popleft()
 
-    def resend(self) -> None:
-        """Publish the kept steps that new readers ask for, as long as any reader is there."""
+    def publish_due(self) -> None:
+        """Publish the kept outputs that are new, or that new readers ask for."""
         wanted = self._outputs
         while True:
+            self._admit_by_repeat()
             requests = self._readers.requests()
+            self._readers.known |= bool(requests)  # also if another program was the first reader
             new = [requests[reader] for reader in requests.keys() - self._receivers]
             self._receivers = set(requests)
             wanted = min([wanted, *(number for number in new if number is not None)])
+            wanted = wanted if requests else self._outputs
             step = next((step for step in self._kept if step.end > wanted), None)
-            if step is None or not (requests and self._has_only_own_readers()):
+            if step is None:
                 return
+            if len(step.followers) > 1 and not self._has_only_own_readers():
+                step = step.single(wanted)
             self._publish(step)
             wanted = step.end
+            self._outputs = max(self._outputs, wanted)
+
+    def _admit_by_repeat(self) -> None:
+        """Use the oldest output, as a reader that got a later one would skip those before it."""
+        until = time.monotonic() + JOIN_S
+        while self._output_admits and self._can_repeat() and time.monotonic() < until:
+            self._publish(self._kept[0].single())
+
+    def _can_repeat(self) -> bool:
+        return bool(self._kept) and self._readers.is_request_coming()
 
     def has_outputs_in_transit(self) -> bool:
         """Return whether the readers may lack a kept step."""
@@ -105,20 +124,19 @@ class BurstWriter(GatedWriter):
     def flush(self) -> None:
         """Wait until the readers have passed the kept steps, or have left.
 
-        SST does not say which steps were read, so empty steps push them out of its queue.
+        SST does not say which steps were read, so empty steps push them out of its queue. Another
+        program's reader would fail on those, so beside one this does not wait.
         """
         have_left = not self.has_reader()
         if self._receivers and self._has_only_own_readers():  # their status files may be gone
             for _ in range(self._queued_steps):
                 self._put_empty_step()
-            have_left = not self.has_reader() or self._receivers.isdisjoint(
-                self._readers.requests()
-            )
+            present = self._readers.requests()
+            have_left = not self.has_reader() or self._receivers.isdisjoint(present)
         if not have_left:
             self._kept.clear()
 
     def _publish(self, step: _Step) -> None:
-        """Put outputs into one step or, if another program reads them, into one each."""
         self._puts = step.first
         form = step.form
         if form.attributes is self._defined and step.followers:  # they outlast their step
@@ -128,12 +146,7 @@ class BurstWriter(GatedWriter):
             self.put_layout(form)
             return
         first, later = step.followers[0].after(form), step.followers[1:]
-        if later and self._has_only_own_readers():
-            self.put_layout(bursts.join(first, later))
-            return
-        self.put_layout(first)
-        for follower in later:
-            self.put_layout(follower.after(first))
+        self.put_layout(bursts.join(first, later) if later else first)
 
     def _has_only_own_readers(self) -> bool:
         """Listing the connections is slow, so that is repeated only if there are other sockets."""
@@ -144,7 +157,7 @@ class BurstWriter(GatedWriter):
 
     def admit_while_idle(self) -> bool:
         """Admit readers if none is connected, and return whether one is then."""
-        if self.has_reader() or not self._has_only_own_readers():
+        if self.has_reader() or not (self._has_only_own_readers() or self._can_repeat()):
             return False
         self.admit_readers()
         return self.has_reader()

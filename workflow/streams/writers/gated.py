@@ -20,7 +20,7 @@ class GatedWriter(AdiosWriter):
     """An SST writer that chooses when it admits readers; see `workflow.streams.sst.gate`.
 
     An empty step admits them before the output. Another program's reader would not understand such
-    a step, so while one is connected, the output itself admits them, and they miss it.
+    a step, so while one is connected, an output admits them, and they do not get that step.
 
     `stats` also has `has_reader`, which is 1 if a reader is connected or assumed to be.
     """

@@ -112,7 +112,7 @@ class GatheringService(WriterService):
         )
 
     def _publish_rest(self) -> None:
-        self._writer.resend()
+        self._writer.publish_due()
         self._publish_gathered()
 
     def flush(self) -> WriterReport:
