@@ -39,6 +39,7 @@ from workflow.ingest.local.detectors import Detectors
 from workflow.ingest.local.offline import Selection, find_generations, read_iterations
 from workflow.ingest.local.pipeline import Pipeline
 from workflow.ingest.scheduling.in_flight import PARTIAL
+from workflow.monitor.run_warnings import journaling_warnings
 from workflow.streams import open_reader
 from workflow.streams.openpmd.iteration import open_layout
 from workflow.streams.openpmd.schema import Layout
@@ -93,10 +94,11 @@ def from_files(config, tmp_path_factory):
 
 
 @pytest.fixture
-def train(run_small, config):
+def train(run_small, config, tmp_path):
     def run(particles, radiation, *overrides, inline=True, **options):
         paths = f"source.contact={particles}", f"source.secondary_streams.radiation={radiation}"
-        return run_small(*SHORT, *paths, *overrides, text=config, inline=inline, **options)
+        with journaling_warnings(tmp_path / "warnings"):  # logs those of the readers' helpers too
+            return run_small(*SHORT, *paths, *overrides, text=config, inline=inline, **options)
 
     return run
 
