@@ -8,6 +8,7 @@ import copy
 import heapq
 import itertools
 import math
+import time
 from collections import defaultdict, deque
 from dataclasses import dataclass, field
 
@@ -85,6 +86,8 @@ class SimulatedCluster:
     def monotonic(self):
         return self.now
 
+    # The status and the telemetry use these, whenever real time makes them due.
+    localtime, strftime, thread_time = time.localtime, time.strftime, time.thread_time
     time = perf_counter = monotonic
 
     def sleep(self, seconds):
