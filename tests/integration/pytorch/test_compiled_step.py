@@ -2,9 +2,12 @@
 
 import os
 import re
+import subprocess
+import sys
 import time
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -24,6 +27,7 @@ from workflow.data.abilities.patches import RIM
 from workflow.data.types import Batch
 from workflow.driver.planning.plan import plan
 from workflow.state.journal import read_journal
+from workflow.system.processes import python_environment
 
 pytestmark = pytest.mark.medium
 
@@ -275,11 +279,17 @@ def warnings_of(run):
     return str([event for event in read_journal(run.folder) if event["event"] == "log/warning"])
 
 
+def compare_on_ray(count):
+    assert "eagerly" not in warnings_of(compare_runs(Path.cwd(), count, inline=False))
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("count", [1, 2])
 def test_so_does_one_with_generated_kernels_on_ray(tmp_path, monkeypatch, count):
+    """In a new process, as the workers of a Ray that already runs would not get the variable."""
     monkeypatch.setenv("TORCHINDUCTOR_CACHE_DIR", str(tmp_path / "kernels"))
-    assert "eagerly" not in warnings_of(compare_runs(tmp_path, count, inline=False))
+    script = f"from {__name__} import compare_on_ray; compare_on_ray({count})"
+    subprocess.run([sys.executable, "-c", script], env=python_environment(), check=True)
     assert any((tmp_path / "kernels").rglob("*.so"))
 
 
