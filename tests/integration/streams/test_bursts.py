@@ -317,7 +317,7 @@ def start_viewer(stack, readers):
     return viewer
 
 
-def read_from(wanted, most=None):
+def read_from(wanted, most):
     with connect(f"from-{wanted}", contact=replace(read_contact("u.sst")[0], wanted=wanted)) as run:
         received = [frame.iteration for frame, _ in islice(outputs_of(run), most)]
         time.sleep(1)  # for the solver to get ahead
